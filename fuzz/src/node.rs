@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use arbitrary::Unstructured;
 use bytes::Bytes;
 use memberlist::node::{
-    Config, Event, Lost, Member, Node, Profile, STREAM_USER_BYTES_MAX, StreamRequest, TcpOutcome,
-    Transmit,
+    Config, Event, LostMember, Member, Node, Profile, STREAM_USER_BYTES_MAX, StreamRequest,
+    TcpOutcome, Transmit,
 };
 use memberlist::sim::go_sidecar::check_datagram;
 use memberlist::wire::{Message, NodeState, StreamDecoder, StreamMessage, decode_packet};
@@ -149,7 +149,7 @@ impl Bench {
             Operation::Answer(answer) => self.answer(answer),
             Operation::Lost { old } => {
                 let hours = if old { 100 } else { 1 };
-                let lost = Lost {
+                let lost = LostMember {
                     name: "lost".to_owned(),
                     addr: operation::address(u8::from(old)),
                     failed: Some(Duration::from_secs(3600 * hours)),
@@ -159,7 +159,7 @@ impl Bench {
             }
             Operation::Broadcast { key, length } => {
                 let payload = Bytes::from(vec![b'b'; length.into()]);
-                self.node.note_time(self.now);
+                self.node.advance_clock(self.now);
                 self.node.broadcast(key.map(|key| key.to_string()), payload);
             }
             Operation::Seed { at } => {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use catalog::{Snapshot, Timestamp};
 use cluster_state::{
-    data_homes::{PeerAnswer, PeerQuestion, machine_copy::Namesake},
+    data_homes::{HomesQuery, HomesResponse, machine_copy::MachineCopyQuery},
     locks::Grantor,
     peer_query::QueryResponder,
     sync::anti_entropy::{Message, MessageHeader},
@@ -22,7 +22,7 @@ pub fn run(input: &[u8]) {
         let question = Message::Query {
             question: input.slice_ref(line),
         };
-        let message = question.encode(&MessageHeader::of(&snapshot, Timestamp::EPOCH));
+        let message = question.encode(&MessageHeader::from_snapshot(&snapshot, Timestamp::EPOCH));
         if let Some(reply) = responder.reply(&snapshot, &message) {
             let Ok((_, Message::QueryAnswer { answer })) = Message::decode(&reply) else {
                 panic!("{reply:?} is no answer");
@@ -35,30 +35,30 @@ pub fn run(input: &[u8]) {
 fn responder() -> QueryResponder {
     let responder = QueryResponder::default();
     let grantor = Grantor::load(StateDirectory::default());
-    responder.start(move |question| grantor.answer(&question));
-    responder.start(|question| {
+    responder.add_handler(move |question| grantor.respond(&question));
+    responder.add_handler(|question| {
         let checks_rx = watch::Sender::default().subscribe();
-        Some(history::collect::answer(
+        Some(history::collect::respond(
             &History::default(),
             &checks_rx,
             question,
         ))
     });
-    let own = Namesake {
+    let own = MachineCopyQuery {
         name: "us".to_owned(),
         address: [192, 0, 2, 1].into(),
         is_copy: false,
     };
-    responder.start(move |other| Some(own.answer(other, &watch::Sender::default())));
-    responder.start(merge_homes);
+    responder.add_handler(move |other| Some(own.respond(other, &watch::Sender::default())));
+    responder.add_handler(merge_homes);
     responder
 }
 
 /// Does with the table of a peer what the keeper does. A second merge must change nothing, or hosts would never agree.
-fn merge_homes(question: PeerQuestion) -> Option<PeerAnswer> {
+fn merge_homes(question: HomesQuery) -> Option<HomesResponse> {
     let theirs = question.homes?;
     let mut ours = theirs.clone();
     ours.merge(&theirs);
     assert_eq!(ours, theirs);
-    Some(PeerAnswer { homes: Some(ours) })
+    Some(HomesResponse { homes: Some(ours) })
 }

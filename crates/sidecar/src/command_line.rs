@@ -32,7 +32,7 @@ pub struct Cli {
 
 /// Returns the definition of the command line, with its help.
 pub fn command() -> clap::Command {
-    crate::help::grouped(Cli::command())
+    crate::help::with_grouped_help(Cli::command())
 }
 
 /// Parses the command line of this process.
@@ -188,7 +188,10 @@ fn variable_in(word: &str) -> Option<&str> {
 
 /// Returns a one-line error for an unknown flag or command, with a suggestion; `None` for other
 /// errors, which clap explains better. `words` are the arguments without the binary's name.
-pub fn complaint(error: &clap::Error, words: impl Iterator<Item = OsString>) -> Option<String> {
+pub fn unknown_argument_message(
+    error: &clap::Error,
+    words: impl Iterator<Item = OsString>,
+) -> Option<String> {
     let context = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => Some(text.as_str()),
         _ => None,
@@ -201,7 +204,7 @@ pub fn complaint(error: &clap::Error, words: impl Iterator<Item = OsString>) -> 
         {
             return Some(error);
         }
-        let remedy = unknown_command(unknown, &path, &command);
+        let remedy = unknown_command_hint(unknown, &path, &command);
         return Some(format!("unknown command {unknown}; {remedy}"));
     }
     let flag = context(ContextKind::InvalidArg)?;
@@ -210,7 +213,7 @@ pub fn complaint(error: &clap::Error, words: impl Iterator<Item = OsString>) -> 
     }
     let name = flag.trim_start_matches('-').split('=').next();
     // Most agent settings have a variable but no flag. Subcommands have only flags.
-    let variable = name.filter(|_| path == "sidecar").and_then(setting);
+    let variable = name.filter(|_| path == "sidecar").and_then(similar_setting);
     let remedy = match (variable, context(ContextKind::SuggestedArg)) {
         (Some(variable), _) => match variable.flag {
             Some(flag) => format!("use --{}, or set {}", flag.long, variable.name),
@@ -227,7 +230,7 @@ pub fn complaint(error: &clap::Error, words: impl Iterator<Item = OsString>) -> 
 
 /// Returns the hint for an unknown command: the command with the same purpose, or the most similar
 /// name.
-fn unknown_command(unknown: &str, path: &str, command: &clap::Command) -> String {
+fn unknown_command_hint(unknown: &str, path: &str, command: &clap::Command) -> String {
     match unknown {
         "agent" | "run" | "serve" | "server" | "start" => {
             "`sidecar` without a command starts the agent".to_owned()
@@ -259,7 +262,7 @@ fn command_of(words: impl Iterator<Item = OsString>) -> (String, clap::Command) 
 
 /// Returns the setting whose variable resembles a flag. The `SIDECAR_` prefix is ignored, since it
 /// would make all names look similar.
-fn setting(flag: &str) -> Option<&'static Variable> {
+fn similar_setting(flag: &str) -> Option<&'static Variable> {
     let short = |name: &'static str| name.strip_prefix("SIDECAR_").unwrap_or(name);
     let mut all = variables::VARIABLES.iter();
     let names: Vocabulary<'_> = all.clone().map(|variable| short(variable.name)).collect();
@@ -295,7 +298,7 @@ mod tests {
     fn unknown_flag_is_reported_with_a_suggestion() {
         let complaint = |line: &str| {
             let error = Cli::try_parse_from(line.split(' ')).unwrap_err();
-            complaint(&error, line.split(' ').skip(1).map(OsString::from))
+            unknown_argument_message(&error, line.split(' ').skip(1).map(OsString::from))
         };
         let lines = [
             "sidecar --seeds 10.0.0.1",

@@ -16,12 +16,12 @@ const GROUPS: [(&str, &str); 4] = [
     ("Add and remove hosts", "invite join expel"),
 ];
 /// Commands that are listed by name only.
-const OTHERS: &str = "home join-token services-file completions config keygen static haproxy-api envoy-bootstrap demo simulate";
+const OTHER_COMMANDS: &str = "home join-token services-file completions config keygen static haproxy-api envoy-bootstrap demo simulate";
 const OTHERS_PER_LINE: usize = 6;
 const NAME_COLUMNS: usize = 10;
 
 /// Replaces the plain list of commands in the help of the program.
-pub(crate) fn grouped(program: Command) -> Command {
+pub(crate) fn with_grouped_help(program: Command) -> Command {
     let (heading, literal) = (
         program.get_styles().get_header(),
         program.get_styles().get_literal(),
@@ -47,7 +47,9 @@ pub(crate) fn grouped(program: Command) -> Command {
         "{heading}Other commands{heading:#} (see `sidecar help COMMAND`):"
     );
     let is_built_in = |name: &&str| program.find_subcommand(name).is_some();
-    for names in Vec::from_iter(OTHERS.split(' ').filter(is_built_in)).chunks(OTHERS_PER_LINE) {
+    for names in
+        Vec::from_iter(OTHER_COMMANDS.split(' ').filter(is_built_in)).chunks(OTHERS_PER_LINE)
+    {
         let _ = writeln!(text, "  {literal}{}{literal:#}", names.join(", "));
     }
     let missing = missing_commands(&program);
@@ -73,7 +75,10 @@ pub(crate) fn missing_commands(program: &Command) -> Vec<&'static str> {
 }
 
 pub(crate) fn listed_commands() -> impl Iterator<Item = &'static str> {
-    let groups = GROUPS.iter().map(|(_, names)| *names).chain([OTHERS]);
+    let groups = GROUPS
+        .iter()
+        .map(|(_, names)| *names)
+        .chain([OTHER_COMMANDS]);
     groups.flat_map(|names| names.split(' '))
 }
 

@@ -33,7 +33,7 @@ pub fn main() -> ExitCode {
         Ok(cli) => run(&cli).unwrap_or_else(|error| report(&error)),
         Err(error) => {
             // Printing fails only if the output is closed, and then there is no place to report it.
-            match command_line::complaint(&error, words()) {
+            match command_line::unknown_argument_message(&error, words()) {
                 Some(complaint) => print_error(&complaint),
                 None if error.use_stderr() => drop(Output::stderr().styled(&error.render())),
                 None => drop(Output::stdout().styled(&error.render())),
@@ -49,7 +49,7 @@ pub fn main() -> ExitCode {
 
 fn run(cli: &Cli) -> anyhow::Result<Exit> {
     if cli.agent.with_parent {
-        process::end_with_parent();
+        process::exit_with_parent();
     }
     let output = &mut Output::stdout();
     match &cli.command {
@@ -155,7 +155,7 @@ fn block_on<T>(task: impl Future<Output = T>) -> std::io::Result<T> {
 fn resolve(cli: &Cli) -> anyhow::Result<config::Config> {
     cli.agent
         .resolve()
-        .map_err(|errors| config::unusable(&errors))
+        .map_err(|errors| config::invalid_config_error(&errors))
 }
 
 async fn check_static_file(
@@ -184,7 +184,7 @@ fn bootstrap(cli: &Cli, sotw: bool, admin: Option<SocketAddr>) -> anyhow::Result
         sotw,
         admin,
     };
-    Ok(serde_json::to_string_pretty(&bootstrap.document())?)
+    Ok(serde_json::to_string_pretty(&bootstrap.to_json())?)
 }
 
 /// Prints the error that ended a command, and returns its exit code.

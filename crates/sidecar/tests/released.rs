@@ -8,7 +8,7 @@ use config::{
 };
 use haproxy_api::settings::{HaproxyApiFlags, Settings};
 use sidecar::command_line::Cli;
-use sys::released;
+use sys::release_fixtures;
 
 /// Whether the agent takes the value of a variable, rejects it, or warns that Go Sidecar's variable has no effect.
 fn agent_reads(name: &str) -> bool {
@@ -44,7 +44,7 @@ fn released_variables_are_read() {
     assert!(!agent_reads("SIDECAR_NO_SUCH_SETTING"));
     let defaults = companion_settings(&[]);
     assert!(defaults.is_some());
-    for name in released::lines("variables") {
+    for name in release_fixtures::lines("variables") {
         let is_read = if name.starts_with("HAPROXY_API_") || name.starts_with("HAPROXYAPI_") {
             // `debug` differs from the default log level. For any other setting it also differs, or
             // is invalid.
@@ -59,7 +59,7 @@ fn released_variables_are_read() {
 #[test]
 fn released_commands_and_flags_exist() {
     let program = Cli::command();
-    for line in released::lines("flags") {
+    for line in release_fixtures::lines("flags") {
         let needs_linux = matches!(
             line.split(' ').nth(1),
             Some("compose" | "deploy" | "proxy-worker" | "session")

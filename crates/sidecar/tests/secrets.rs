@@ -23,7 +23,7 @@ use config::{Config, Flags, LogFormat};
 use data_encoding::{BASE64, HEXLOWER};
 use discovery::{
     docker::{Encryption, EngineEndpoint, ping_engine},
-    kubernetes::{self, Access, KubernetesConfig},
+    kubernetes::{self, ApiAccess, KubernetesConfig},
     static_file::{self, StaticConfig},
 };
 use drivers::envoy::service_settings::SettingsByService;
@@ -38,7 +38,7 @@ use proptest::{
     test_runner::TestRunner,
 };
 use serde_json::{Value, json};
-use sys::{lock, programs::command::SECRETS};
+use sys::{lock, subprocess::command::SECRET_VARIABLES};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
@@ -54,7 +54,7 @@ const KEY: &[u8] = include_bytes!("../../base/net/tests/vectors/tls/localhost.ke
 /// covers every Base64 alignment.
 const PART_BYTES: usize = 12;
 const PART_DISTANCE: usize = 4;
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn pem(label: &str, der: &[u8]) -> String {
     let text = BASE64.encode(der);
@@ -149,7 +149,7 @@ async fn logged(word: &str, task: impl Future<Output = ()>) -> String {
     };
     tokio::select! {
     () = task => {}
-    waited = tokio::time::timeout(PATIENCE, has_line) => waited.expect(word),
+    waited = tokio::time::timeout(TIMEOUT, has_line) => waited.expect(word),
     }
     take_log()
 }
@@ -231,12 +231,12 @@ async fn server() -> (u16, AbortOnDropHandle<()>) {
     (port, AbortOnDropHandle::new(accepting))
 }
 
-async fn ask_kubernetes(access: Access) -> Result<(), String> {
+async fn ask_kubernetes(access: ApiAccess) -> Result<(), String> {
     let config = KubernetesConfig {
         access,
         namespace: None,
         all_nodes: true,
-        timeout: PATIENCE,
+        timeout: TIMEOUT,
         hold: None,
     };
     let preview = kubernetes::preview(config, "n1", Resolver::default());
@@ -268,7 +268,8 @@ async fn api_tokens(dir: &Path, errors: &mut Errors) {
     for content in broken_files() {
         fs::write(&file, content).unwrap();
         let (tokens_tx, _tokens_rx) = watch::channel(Arc::default());
-        let following = api_tokens::follow(file.clone(), tokens_tx, CancellationToken::new());
+        let following =
+            api_tokens::watch_token_file(file.clone(), tokens_tx, CancellationToken::new());
         errors.0 += &logged("API token", following).await;
     }
 }
@@ -295,7 +296,7 @@ async fn engine_certificates(dir: &Path, errors: &mut Errors) {
             fs::write(dir.join("cert.pem"), pem("CERTIFICATE", CERTIFICATE)).unwrap();
             fs::write(dir.join("key.pem"), pem("PRIVATE KEY", KEY)).unwrap();
             fs::write(dir.join(broken), &content).unwrap();
-            errors.add(ping_engine(&endpoint, &Resolver::default(), PATIENCE).await);
+            errors.add(ping_engine(&endpoint, &Resolver::default(), TIMEOUT).await);
         }
     }
 }
@@ -324,7 +325,7 @@ async fn kubeconfig(dir: &Path, errors: &mut Errors) {
     ] {
         for content in broken_documents(&with_user(user)) {
             fs::write(&config, content).unwrap();
-            errors.add(ask_kubernetes(Access::Kubeconfig(config.clone())).await);
+            errors.add(ask_kubernetes(ApiAccess::Kubeconfig(config.clone())).await);
         }
     }
     for content in broken_files() {
@@ -339,7 +340,7 @@ async fn kubeconfig(dir: &Path, errors: &mut Errors) {
             json!({ "exec": { "command": "cat", "args": [file] } }),
         ] {
             fs::write(&config, with_user(user).to_string()).unwrap();
-            errors.add(ask_kubernetes(Access::Kubeconfig(config.clone())).await);
+            errors.add(ask_kubernetes(ApiAccess::Kubeconfig(config.clone())).await);
         }
     }
 }
@@ -350,7 +351,7 @@ async fn service_account(dir: &Path, errors: &mut Errors) {
         for (token, authority) in [(&content[..], &b""[..]), (b"token", &content)] {
             fs::write(dir.join("token"), token).unwrap();
             fs::write(dir.join("ca.crt"), authority).unwrap();
-            let access = Access::Account {
+            let access = ApiAccess::Account {
                 server: Address::parse(&format!("127.0.0.1:{port}")).unwrap(),
                 has_tls: true,
                 directory: dir.to_owned(),
@@ -414,7 +415,11 @@ async fn settings(dir: &Path, errors: &mut Errors) {
 async fn variables(_: &Path, errors: &mut Errors) {
     for content in broken_files() {
         let content = String::from_utf8_lossy(&content);
-        for name in SECRETS.iter().copied().chain(["SIDECAR_API_TLS_CERT"]) {
+        for name in SECRET_VARIABLES
+            .iter()
+            .copied()
+            .chain(["SIDECAR_API_TLS_CERT"])
+        {
             let variables = BTreeMap::from([(name.to_owned(), content.clone().into_owned())]);
             let resolved = Config::resolve(&Flags::new(), &variables, "n1");
             errors.add(resolved.map_err(|errors| format!("{errors:?}")));
@@ -656,7 +661,7 @@ async fn all_output(dir: &Path, variables: &Texts, port: u16) -> String {
         }
         false
     };
-    let is_ready = tokio::time::timeout(PATIENCE, is_ready).await.unwrap();
+    let is_ready = tokio::time::timeout(TIMEOUT, is_ready).await.unwrap();
     let commands = COMMANDS.map(|arguments| output_of(program(arguments)));
     let mut output = join_all(commands).await.concat();
     for path in PATHS.iter().filter(|_| is_ready) {

@@ -15,7 +15,7 @@ invited guests | gossip/keys/src/roster.rs GUESTS_MAX
 guests at one member | gossip/guest/src/server.rs CONNECTIONS_MAX
 expulsions | gossip/keys/src/roster.rs EXPULSIONS_MAX
 services with a [home](../guides/databases.md) | base/catalog/src/homes.rs HOMES_MAX
-record timestamp ahead of cluster time | base/catalog/src/state.rs FUTURE_STAMP_MAX
+record timestamp ahead of cluster time | base/catalog/src/state.rs FUTURE_TIMESTAMP_MAX
 age of a Go Sidecar's record | base/catalog/src/entry.rs LIFESPAN
 the same while draining | base/catalog/src/entry.rs DRAINING_LIFESPAN
 age of a tombstone | base/catalog/src/entry.rs TOMBSTONE_LIFESPAN
@@ -35,7 +35,7 @@ value of a `HealthCheck…` label | services/discovery/src/docker/labels.rs CHEC
 header fields of a check | services/health/src/check/kinds.rs HEADERS_MAX
 response head of a check | base/net/src/http_client.rs HEAD_BYTES_MAX
 response body of a check | base/net/src/http_client.rs BODY_BYTES_MAX
-output of a check's command | base/sys/src/programs/command.rs OUTPUT_BYTES_MAX
+output of a check's command | base/sys/src/subprocess/command.rs OUTPUT_BYTES_MAX
 template size | base/gotemplate/src/lib.rs SOURCE_BYTES_MAX
 Docker's list of containers | base/docker/src/client.rs LISTING_BYTES_MAX
 labelled pods | services/discovery/src/kubernetes/store.rs OBJECTS_MAX
@@ -58,7 +58,7 @@ HAProxy, runtime mode: connections | dataplane/drivers/src/haproxy/runtime/layou
 HAProxy, classic mode: time for a command | dataplane/drivers/src/haproxy/command.rs COMMAND_TIMEOUT
 kernel: services | dataplane/drivers/src/kernel/tables.rs SERVICES_MAX
 kernel: endpoints | dataplane/drivers/src/kernel/tables.rs ENDPOINTS_MAX
-kernel: slots per service (sum of its weights in lowest terms) | dataplane/drivers/src/kernel/round_robin.rs TURNS_MAX
+kernel: slots per service (sum of its weights in lowest terms) | dataplane/drivers/src/kernel/round_robin.rs SLOTS_MAX
 connected Envoys | dataplane/drivers/src/envoy/server.rs STREAMS_MAX
 connections | app/api/src/http/limits.rs CONNECTIONS_MAX
 event streams | app/api/src/http/limits.rs WATCHERS_MAX
@@ -73,7 +73,7 @@ tokens | app/api/src/api_tokens.rs TOKENS_MAX
 `timeout` of a drain | app/api/src/http/commands.rs DRAIN_TIMEOUT_MAX
 `timeout` of a wait | app/api/src/http/v2/wait.rs TIMEOUT_MAX
 instances that `wait` tracks | app/api/src/http/v2/wait.rs INSTANCES_MAX
-document that a command reads | app/cli/src/api_client/agent.rs DOCUMENT_BYTES_MAX
+document that a command reads | app/cli/src/api_client/agent.rs BODY_BYTES_MAX
 endpoints of the built-in proxy in `/metrics` | app/api/src/metrics/plane.rs ENDPOINTS_MAX
 services in `/metrics` | app/api/src/metrics/outages.rs SERVICES_MAX
 duration of a profile | app/api/src/http/profile.rs SECONDS_MAX

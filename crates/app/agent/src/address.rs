@@ -13,8 +13,8 @@ use config::{
     advertise::{AddressSelector, no_address},
 };
 use net::{
-    advertise::{Advertised, Rule},
-    interfaces::{Reach, interfaces, reach},
+    advertise::{AdvertisedAddress, SelectionRule},
+    interfaces::{Reachability, interfaces, reachability},
 };
 use problem::Reporter;
 use tokio::sync::watch;
@@ -30,18 +30,18 @@ pub(super) fn local_host(config: &Config, advertised: IpAddr) -> LocalHost {
     LocalHost {
         address: Some(advertised),
         bind: Some(config.bind_ip),
-        inner: inner_addresses(),
+        inner: bridge_addresses(),
         is_private: config.gossip_security.is_private,
         ..LocalHost::default()
     }
 }
 
 /// Returns the addresses of bridges inside this host, such as Docker's.
-fn inner_addresses() -> BTreeSet<IpAddr> {
+fn bridge_addresses() -> BTreeSet<IpAddr> {
     let interfaces = interfaces();
     let inner = interfaces
         .iter()
-        .filter(|interface| reach(interface, &interfaces) == Reach::Inside);
+        .filter(|interface| reachability(interface, &interfaces) == Reachability::HostOnly);
     inner
         .flat_map(|interface| interface.addresses.iter().copied())
         .collect()
@@ -49,7 +49,7 @@ fn inner_addresses() -> BTreeSet<IpAddr> {
 
 /// Returns the socket address for gossip. IPv6 peers cannot reach a socket that is bound to IPv4 only, so an
 /// advertised IPv6 address turns `0.0.0.0` into `::`.
-pub(super) fn gossip_bind(config: &Config, advertised: &Advertised) -> SocketAddr {
+pub(super) fn gossip_bind(config: &Config, advertised: &AdvertisedAddress) -> SocketAddr {
     let bind = config.gossip_bind;
     let is_any_v4 = bind.ip() == IpAddr::from(Ipv4Addr::UNSPECIFIED);
     if is_any_v4 && advertised.ip.is_ipv6() {
@@ -61,7 +61,7 @@ pub(super) fn gossip_bind(config: &Config, advertised: &Advertised) -> SocketAdd
 /// Publishes the advertised address and the rule that chose it in the cluster status.
 pub(super) fn publish_address(
     status_tx: &watch::Sender<ClusterStatus>,
-    advertised: &Advertised,
+    advertised: &AdvertisedAddress,
     port: u16,
 ) {
     status_tx.send_modify(|cluster| {
@@ -76,11 +76,12 @@ impl Agent {
         &self,
         mut selector: AddressSelector,
         gossip: memberlist::Handle,
-        advertised: &Advertised,
+        advertised: &AdvertisedAddress,
     ) {
         // The agent serves its own host at 127.0.0.1 until there is an address.
         let mut reporter = Reporter::default();
-        reporter.set((advertised.rule == Rule::Nothing).then(|| no_address().demoted()));
+        reporter
+            .set((advertised.rule == SelectionRule::Nothing).then(|| no_address().into_warning()));
         let bound = gossip.local_addr();
         selector.is_v4_only = bound.is_ipv4();
         let (advertise_tx, status_tx) =
@@ -91,7 +92,7 @@ impl Agent {
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 host_tx.send_if_modified(|host| {
-                    let before = std::mem::replace(&mut host.inner, inner_addresses());
+                    let before = std::mem::replace(&mut host.inner, bridge_addresses());
                     before != host.inner
                 });
                 if selector.configured.is_some() {
@@ -99,7 +100,7 @@ impl Agent {
                 }
                 let current = *advertise_tx.borrow();
                 let chosen = selector.choose(Some(current)).await;
-                if chosen.ip == current || chosen.rule == Rule::Nothing {
+                if chosen.ip == current || chosen.rule == SelectionRule::Nothing {
                     candidate = None;
                     continue;
                 }

@@ -12,7 +12,7 @@ use std::{
 use ::api::{
     api_tokens::{self, TokenSource, Tokens},
     explain::Engine,
-    http::{self, Access, Api, EventLog, Hosts, JoinRequest, MemberCommands, Role, Tls},
+    http::{self, Access, Api, EventLog, HostListCache, JoinRequest, MemberCommands, Role, Tls},
     local_status::LocalStatus,
     metrics::{Metrics, statsd},
 };
@@ -20,7 +20,7 @@ use catalog::Change;
 use cluster_state::readiness;
 use history::collect::ClusterHistory;
 use keys::store::KeyStore;
-use net::{api_beacon, bind_address::reachable_ip, port_trouble::AgentPort};
+use net::{agent_port::AgentPort, api_beacon, bind_address::reachable_ip};
 use problem::Reporter;
 use proxy::plane::Reports;
 use routes::View;
@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 use traffic::ClusterTraffic;
 
-use super::{Agent, join_state::JoinState, writer::Writer};
+use super::{Agent, join_state::JoinState, writer::WriterHandle};
 
 /// Delay before the next attempt to bind a busy port.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -54,9 +54,9 @@ pub(super) struct ApiInputs {
     pub(super) keys: Option<Arc<KeyStore>>,
     pub(super) state_directory: StateDirectory,
     pub(super) join_tx: mpsc::Sender<JoinRequest>,
-    pub(super) locks_tx: mpsc::Sender<cluster_state::locks::Request>,
+    pub(super) locks_tx: mpsc::Sender<cluster_state::locks::HolderRequest>,
     pub(super) join_state_rx: watch::Receiver<JoinState>,
-    pub(super) writer: Writer,
+    pub(super) writer: WriterHandle,
 }
 
 impl Agent {
@@ -69,7 +69,7 @@ impl Agent {
         is_current_rx: watch::Receiver<bool>,
         is_excluded_rx: watch::Receiver<bool>,
     ) -> watch::Receiver<Vec<&'static str>> {
-        let (awaited_tx, awaited_rx) = watch::channel(views_rx.borrow().awaited.clone());
+        let (awaited_tx, awaited_rx) = watch::channel(views_rx.borrow().pending_steps.clone());
         let publish = readiness::publish(
             views_rx.clone(),
             is_following_rx,
@@ -121,7 +121,7 @@ impl Agent {
         let (ready_rx, views_rx) = (inputs.ready_rx.clone(), inputs.views_rx.clone());
         self.start_startup_log(api_logged.clone(), ready_rx, views_rx, inputs.join_state_rx);
         let gossip = inputs.gossip;
-        let hosts = Arc::new(Hosts::new(
+        let hosts = Arc::new(HostListCache::new(
             inputs.views_rx.clone(),
             gossip.members_changed(),
         ));
@@ -146,9 +146,9 @@ impl Agent {
             hosts,
             proxy: inputs.plane,
             engine: self.engine(),
-            page: Arc::new(http::Page::load(config.api.page.as_deref())),
+            page: Arc::new(http::WebUi::load(config.api.page.as_deref())),
             profiler: config.api.profiler.then(http::Profiler::default),
-            settings: config::print::document(config).into(),
+            settings: config::print::settings_response(config).into(),
             encrypted: Arc::new(move || gossip.is_encrypting()),
             role: Role::Member(Box::new(MemberCommands {
                 drain_tx: inputs.writer.drain_tx,
@@ -194,7 +194,7 @@ impl Agent {
                 let (path, shutdown) = (path.clone(), self.shutdown.clone());
                 sys::task::spawn_tracked(
                     &self.tasks,
-                    api_tokens::follow(path, tokens_tx, shutdown),
+                    api_tokens::watch_token_file(path, tokens_tx, shutdown),
                 );
                 Some(tokens_rx)
             }

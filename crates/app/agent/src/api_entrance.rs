@@ -7,15 +7,15 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use catalog::Protocol;
-use net::api_entrance::ApiEntrance;
+use net::api_alias::ApiAlias;
 use routes::{Endpoint, PortMap, Route, Routes, View};
 use tokio::sync::watch;
 
 use super::Agent;
 
 impl Agent {
-    pub(super) fn api_entrance(&self) -> ApiEntrance {
-        ApiEntrance::new(self.config.http_bind, self.config.gossip_bind.port())
+    pub(super) fn api_entrance(&self) -> ApiAlias {
+        ApiAlias::new(self.config.http_bind, self.config.gossip_bind.port())
     }
 
     /// Starts the task that passes views on to the data planes.
@@ -34,7 +34,7 @@ impl Agent {
                 let view = View::clone(&views_rx.borrow_and_update());
                 if !Arc::ptr_eq(&seen, &view.routes) {
                     seen = view.routes.clone();
-                    routes = Arc::new(diverted(&seen, entrance));
+                    routes = Arc::new(divert_api_routes(&seen, entrance));
                 }
                 let routes = routes.clone();
                 diverted_tx.send_replace(Arc::new(View { routes, ..view }));
@@ -46,13 +46,13 @@ impl Agent {
 
 /// Returns the routes with every address of the API replaced by the loopback address for data
 /// planes.
-fn diverted(routes: &Routes, entrance: ApiEntrance) -> Routes {
-    let is_api = entrance.api_test(routes.host);
+fn divert_api_routes(routes: &Routes, entrance: ApiAlias) -> Routes {
+    let is_api = entrance.api_matcher(routes.host);
     // An address inside a container's network namespace is never the API's, whatever it looks like.
     let namespaces = &routes.tunnels.namespaces;
     let is_api = |to: SocketAddr| is_api(to) && !namespaces.contains_key(&to.ip());
     let mut diverted = routes.clone();
-    for by_port in [&mut diverted.by_port, &mut diverted.after_return] {
+    for by_port in [&mut diverted.by_port, &mut diverted.after_ramp_up] {
         divert_endpoints(by_port, is_api, entrance.address);
     }
     for (tag, target) in &routes.tunnels.targets {

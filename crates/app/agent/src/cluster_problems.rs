@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use ::api::cluster_problems::{PeerQuestion, ProblemReader};
+use ::api::cluster_problems::{ProblemReader, ProblemsQuery};
 use routes::View;
 use sys::files::state_file::StateDirectory;
 use tokio::sync::watch;
@@ -26,9 +26,10 @@ impl Agent {
         let following = reader.clone();
         self.spawn(async move { following.deploys.follow_exits().await });
         let answering = reader.clone();
-        let answer = self
-            .answerer(async move |question: PeerQuestion| Some(answering.answer(&question).await));
-        gossip.responder.start(answer);
+        let answer = self.blocking_handler(async move |question: ProblemsQuery| {
+            Some(answering.local_report(&question).await)
+        });
+        gossip.responder.add_handler(answer);
         reader
     }
 }

@@ -11,8 +11,8 @@ use api::schema;
 use drivers::worker;
 use drivers::{
     envoy::{self, EnvoyPlane},
-    kinds::{BuiltinPorts, Kind, Setup},
-    succession::{self, Fallback, Succession},
+    kinds::{BuiltinPorts, DataPlaneKind, Setup},
+    takeover::{self, FallbackPlane, Takeover},
 };
 use keys::key_file::GossipKeys;
 use net::{bind_address, connector::Dialer, http_client::HttpClient};
@@ -30,7 +30,7 @@ use super::Agent;
 
 /// Directory of the socket for stand-ins, below the state directory. Existing stand-in containers
 /// refer to this path, so it must not change.
-pub(super) const STAND_INS: &str = "stand-ins";
+pub(super) const STAND_INS_DIR: &str = "stand-ins";
 
 impl Agent {
     /// Starts the configured data plane, and the xDS server beside it.
@@ -40,24 +40,24 @@ impl Agent {
         state_directory: Option<&Path>,
     ) -> (Planes, schema::Plane) {
         let planes = Planes {
-            vacated: CancellationToken::new(),
+            ports_released: CancellationToken::new(),
             leaving: self.leaving.clone(),
             ..Planes::new(views_rx.clone(), self.shutdown.clone())
         };
         let kind = self.config.proxy;
         let mut others = planes.clone();
         if kind.builtin_ports() == BuiltinPorts::Fallback {
-            let (delayed, forward) = succession::behind_fallback(&planes);
+            let (delayed, forward) = takeover::behind_fallback(&planes);
             others = delayed;
             self.spawn(forward);
         }
         let (predecessor_tx, predecessor_rx) = watch::channel(Predecessor::Absent);
-        let bind_ip = (kind != Kind::None).then(|| self.start_planes(kind, &others));
+        let bind_ip = (kind != DataPlaneKind::None).then(|| self.start_planes(kind, &others));
         match bind_ip {
             Some(bind) => self.spawn(drivers::closed_ports::run(planes.clone(), bind)),
             None => info!("no data plane: SIDECAR_PROXY is none"),
         }
-        let stand_ins = state_directory.map(|directory| directory.join(STAND_INS));
+        let stand_ins = state_directory.map(|directory| directory.join(STAND_INS_DIR));
         if let Some(directory) = &stand_ins {
             // Create the directory now, or Docker would create it owned by root. Errors are left to
             // the proxy, which may start later and reports them.
@@ -75,8 +75,8 @@ impl Agent {
             self.host_tx.subscribe(),
             planes.clone(),
         ));
-        self.start_xds(&others, bind_ip.filter(|_| kind == Kind::Envoy));
-        self.start_succession(planes.clone(), bind_ip, predecessor_tx);
+        self.start_xds(&others, bind_ip.filter(|_| kind == DataPlaneKind::Envoy));
+        self.start_handover(planes.clone(), bind_ip, predecessor_tx);
         let plane = kind.name().into();
         let stand_ins = stand_ins.map(|directory| schema::StandInDirectory {
             path: directory.display().to_string(),
@@ -95,10 +95,11 @@ impl Agent {
 
     /// Starts the data plane of this kind, except for the built-in proxy, and returns the address
     /// on which services are served.
-    fn start_planes(&self, kind: Kind, planes: &Planes) -> IpAddr {
+    fn start_planes(&self, kind: DataPlaneKind, planes: &Planes) -> IpAddr {
         let config = &self.config;
-        let of_envoy = (config.envoy.bind_ip).filter(|_| kind == Kind::Envoy);
-        let bind = self.bind(of_envoy.unwrap_or(config.bind_ip), kind.title());
+        let of_envoy = (config.envoy.bind_ip).filter(|_| kind == DataPlaneKind::Envoy);
+        let bind =
+            self.choose_bind_address(of_envoy.unwrap_or(config.bind_ip), kind.display_name());
         kind.start(Setup {
             planes,
             tasks: &self.tasks,
@@ -107,7 +108,7 @@ impl Agent {
             reserved_ports: self.agent_ports(),
             control_group: config.control_group.clone(),
             haproxy: config.haproxy.clone(),
-            envoy_admin: envoy::Admin::new(
+            envoy_admin: envoy::AdminClient::new(
                 config.envoy.admin.clone(),
                 HttpClient::new(Dialer::new(self.resolver.clone())),
             ),
@@ -118,7 +119,8 @@ impl Agent {
     /// Whether this host needs the built-in proxy. Even without a data plane, a host with gossip
     /// keys needs it to accept tunnels from other hosts.
     fn has_builtin(&self) -> bool {
-        self.config.proxy != Kind::None || self.config.gossip_security.keys != GossipKeys::None
+        self.config.proxy != DataPlaneKind::None
+            || self.config.gossip_security.keys != GossipKeys::None
     }
 
     fn start_builtin(
@@ -128,11 +130,11 @@ impl Agent {
         planes: &Planes,
         predecessor_rx: watch::Receiver<Predecessor>,
     ) {
-        let builtin = self.builtin(bind, stand_in_directory);
+        let builtin = self.builtin_plane(bind, stand_in_directory);
         match self.config.proxy.builtin_ports() {
             BuiltinPorts::All => sys::task::spawn_tracked(&self.tasks, planes.drive(builtin)),
             share => {
-                let fallback = Fallback::new(
+                let fallback = FallbackPlane::new(
                     builtin,
                     share,
                     self.config.gossip_bind.port(),
@@ -168,7 +170,11 @@ impl Agent {
     }
 
     /// Returns the built-in proxy: on Linux in a process that outlives the agent, elsewhere in the agent.
-    fn builtin(&self, bind: IpAddr, stand_in_directory: Option<PathBuf>) -> impl Plane + use<> {
+    fn builtin_plane(
+        &self,
+        bind: IpAddr,
+        stand_in_directory: Option<PathBuf>,
+    ) -> impl Plane + use<> {
         let options = builtin::Options {
             limits: builtin::Limits {
                 response_timeout: self.config.proxy_response_timeout,
@@ -204,7 +210,7 @@ impl Agent {
 
     /// Takes over from the data planes of a previous agent with other settings, which serve this
     /// host until routing begins. Cancels `proxy_ready` once the new ones serve.
-    fn start_succession(
+    fn start_handover(
         &self,
         planes: Planes,
         bind: Option<IpAddr>,
@@ -213,11 +219,11 @@ impl Agent {
         let gossip_port = self.config.gossip_bind.port();
         let ready = self.proxy_ready.clone();
         #[cfg(target_os = "linux")]
-        if let Some(rules) = succession::OldRules::find(gossip_port) {
+        if let Some(rules) = takeover::LegacyRules::find(gossip_port) {
             let (views_rx, leaving) = (planes.views_rx.clone(), self.leaving.clone());
             self.spawn(rules.retire(views_rx, ready.clone(), leaving));
         }
-        let succession = Succession {
+        let succession = Takeover {
             kind: self.config.proxy,
             planes,
             bind,
@@ -227,7 +233,7 @@ impl Agent {
             ready,
         };
         #[cfg(target_os = "linux")]
-        let predecessor = worker::predecessor(gossip_port, self.has_builtin());
+        let predecessor = worker::find_predecessor(gossip_port, self.has_builtin());
         #[cfg(not(target_os = "linux"))]
         let predecessor = std::future::ready(Predecessor::Absent);
         self.spawn(succession.run(predecessor));
@@ -235,12 +241,12 @@ impl Agent {
 
     /// Returns the address on which to serve services, adding it to this host if necessary. Never
     /// adds a seed's address, which would make the seed unreachable from here.
-    fn bind(&self, wanted: IpAddr, plane: &str) -> IpAddr {
-        let wanted = self.config.substitute_for(wanted).unwrap_or(wanted);
+    fn choose_bind_address(&self, wanted: IpAddr, plane: &str) -> IpAddr {
+        let wanted = self.config.loopback_fallback(wanted).unwrap_or(wanted);
         let mut seeds = self.config.seeds.iter();
         let is_seed = seeds.any(|seed| seed.host == wanted.to_string());
         let (bind, problem) = if is_seed && !bind_address::is_present(wanted) {
-            let problem = bind_address::not_added(
+            let problem = bind_address::add_failed_problem(
                 wanted,
                 "a seed has this address, so it belongs to another host",
             );
@@ -251,7 +257,7 @@ impl Agent {
                 Some(problem.fix(remedy).run("")),
             )
         } else {
-            bind_address::for_plane(wanted, plane)
+            bind_address::prepare_for_plane(wanted, plane)
         };
         self.publish_bind(bind);
         self.spawn(bind_address::maintain(bind, problem));

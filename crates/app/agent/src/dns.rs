@@ -2,7 +2,7 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use dns::{self, Facts, SharedStatus};
+use dns::{self, SharedStatus, ZoneSettings};
 use net::bind_address::reachable_ip;
 use routes::{View, is_loopback};
 use tokio::sync::watch;
@@ -18,7 +18,7 @@ impl Agent {
     ) -> Option<Arc<SharedStatus>> {
         let config = &self.config.dns;
         let address = config.bind?;
-        let facts = Facts {
+        let facts = ZoneSettings {
             ttl: config.ttl,
             services: services.map(|ip| reachable_ip(ip, self.advertised())),
             server: reachable_ip(address.ip(), self.advertised()),

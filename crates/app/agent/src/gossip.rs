@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use cluster_state::{
     attachment_state::Attachment,
-    data_homes::machine_copy::Namesake,
-    detached::{ReachProber, change_feed::Feed, follower::Follower},
+    data_homes::machine_copy::MachineCopyQuery,
+    detached::{ReachProber, change_feed::ChangeFeed, follower::Follower},
     gossip_delegate::CatalogDelegate,
     join::{Joiner, KeyRenewal, known_members::KnownMembers},
-    member_meta::{self, MemberMeta, Tunnels},
+    member_meta::{self, MemberMeta, TunnelMode},
     peer_query::QueryResponder,
     reachability::{self, broken_paths, problems},
-    readiness::JOIN_WITHIN,
+    readiness::FIRST_JOIN_TIMEOUT,
     writer::{WriterCommand, suspend::SuspendDetector},
 };
 use config::advertise::AddressSelector;
@@ -20,7 +20,7 @@ use keys::{
     guest_connection::IncomingGuest, join::seed_key_exchange::SeedKeys, key_file, store::KeyStore,
 };
 use memberlist::StartError;
-use net::{advertise::Advertised, port_trouble::AgentPort};
+use net::{advertise::AdvertisedAddress, agent_port::AgentPort};
 use routes::View;
 use tokio::sync::{mpsc, watch};
 
@@ -34,9 +34,9 @@ const APP_CONNECTIONS_MAX: usize = 256;
 pub(super) struct Gossip {
     pub(super) handle: memberlist::Handle,
     pub(super) events_rx: mpsc::Receiver<memberlist::Event>,
-    pub(super) awake: Arc<SuspendDetector>,
+    pub(super) suspend_detector: Arc<SuspendDetector>,
     /// This host's name and address, and whether the machine is a clone of a home host.
-    pub(super) namesake: Namesake,
+    pub(super) clone_check: MachineCopyQuery,
     /// Responds to queries from other agents.
     pub(super) responder: Arc<QueryResponder>,
     /// The keys, if this agent was started with a join token.
@@ -47,14 +47,14 @@ impl Agent {
     /// Starts gossip. Also returns the receiver of guests that connect to this host.
     pub(super) async fn start_gossip(
         &self,
-        advertised: &Advertised,
+        advertised: &AdvertisedAddress,
         selector: AddressSelector,
         stored: &StoredState,
         views_rx: &watch::Receiver<Arc<View>>,
     ) -> anyhow::Result<(Gossip, mpsc::Receiver<IncomingGuest>)> {
         let awake = Arc::new(SuspendDetector::new());
         let responder = Arc::new(QueryResponder::default());
-        let feed = Arc::new(Feed::new(views_rx.clone()));
+        let feed = Arc::new(ChangeFeed::new(views_rx.clone()));
         let state = CatalogDelegate {
             feed: feed.clone(),
             view_rx: views_rx.clone(),
@@ -90,8 +90,8 @@ impl Agent {
         address::publish_address(status_tx, advertised, handle.local_addr().port());
         self.start_address_monitor(selector, handle.clone(), advertised);
         let (unreached_tx, unreached_rx) = mpsc::channel(broken_paths::PEERS_MAX);
-        let tester = reachability::answerer(handle.clone(), unreached_tx, views_rx.clone());
-        responder.start(tester);
+        let tester = reachability::query_handler(handle.clone(), unreached_tx, views_rx.clone());
+        responder.add_handler(tester);
         feed.start(handle.clone());
         self.spawn(broken_paths::watch(
             handle.clone(),
@@ -106,8 +106,8 @@ impl Agent {
         let gossip = Gossip {
             handle,
             events_rx,
-            awake,
-            namesake,
+            suspend_detector: awake,
+            clone_check: namesake,
             responder,
             keys: keys.and_then(|keys| keys.store),
         };
@@ -123,13 +123,13 @@ impl Agent {
         let (members, directory) = (stored.members.clone(), stored.directory.clone());
         sys::task::spawn_tracked(
             &self.tasks,
-            members.keep(directory, handle.clone(), self.shutdown.clone()),
+            members.persist_changes(directory, handle.clone(), self.shutdown.clone()),
         );
     }
 
     async fn gossip_config(
         &self,
-        advertised: &Advertised,
+        advertised: &AdvertisedAddress,
         keys: Option<&HostKeys>,
         members: &KnownMembers,
     ) -> anyhow::Result<memberlist::Config> {
@@ -141,8 +141,8 @@ impl Agent {
             None => key_file::load(&security.keys).await?,
         };
         let tunnels = match security.is_private {
-            true => Tunnels::Required,
-            false => Tunnels::Accepted,
+            true => TunnelMode::Required,
+            false => TunnelMode::Accepted,
         };
         let meta = MemberMeta {
             zone: &config.locality.zone,
@@ -164,7 +164,7 @@ impl Agent {
             meta: meta.encode()?,
             membership: Some(member_meta::MEMBERSHIP),
             outsiders: members.outsiders.clone(),
-            lazy_push: Some(member_meta::is_ours),
+            lazy_push: Some(member_meta::is_agent),
             delegate_versions: config.delegate_versions,
             gossip_interval: config.gossip_interval,
             gossip_messages: config.gossip_messages,
@@ -182,7 +182,7 @@ impl Agent {
 
     /// Starts probing whether other hosts can reach this one, and fetching changes from them while
     /// they cannot. Returns a channel that tells whether the catalog is current.
-    pub(super) fn start_attachment(
+    pub(super) fn start_reachability_probes(
         &self,
         gossip: &memberlist::Handle,
         views_rx: &watch::Receiver<Arc<View>>,
@@ -228,7 +228,7 @@ impl Agent {
     ) {
         let timeout_tx = commands_tx.clone();
         self.spawn(async move {
-            tokio::time::sleep(JOIN_WITHIN).await;
+            tokio::time::sleep(FIRST_JOIN_TIMEOUT).await;
             // Proceed as joined after the timeout. The writer ignores a second `Joined`.
             let _ = timeout_tx.send(WriterCommand::Joined).await;
         });

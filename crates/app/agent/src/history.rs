@@ -37,8 +37,8 @@ impl Agent {
         let shutdown = self.shutdown.clone();
         sys::task::spawn_tracked(&self.tasks, recorder.run(own.clone(), directory, shutdown));
         let (answering, checks_rx) = (own.clone(), self.statuses.checks_tx.subscribe());
-        let answer = move |question| Some(collect::answer(&answering, &checks_rx, question));
-        gossip.responder.start(answer);
+        let answer = move |question| Some(collect::respond(&answering, &checks_rx, question));
+        gossip.responder.add_handler(answer);
         ClusterHistory {
             own,
             gossip: Some(gossip.handle.clone()),

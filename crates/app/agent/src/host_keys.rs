@@ -16,11 +16,11 @@ use keys::{
     exchange::{KeyServer, compat},
     guest_connection::IncomingGuest,
     key_file::{self, GossipKeys},
-    peer_connection::OwnHost,
+    peer_connection::HostIdentity,
     problems,
     store::{
         KeyStore,
-        startup::{HostSettings, open_host},
+        startup::{HostSettings, load_identity},
     },
     trust::Trust,
 };
@@ -40,7 +40,7 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The keys of a host that has a gossip key.
 pub(super) struct HostKeys {
     /// This host's identity, including its key pair.
-    pub(super) own: OwnHost,
+    pub(super) own: HostIdentity,
     /// The gossip keys, if this agent was started with a join token.
     pub(super) store: Option<Arc<KeyStore>>,
 }
@@ -55,7 +55,7 @@ impl Agent {
         if self.config.gossip_security.keys == GossipKeys::None {
             if self.config.seeds.is_empty()
                 && let Some(problem) =
-                    blocking(move || problems::lost_line(directory.path()?)).await
+                    blocking(move || problems::lost_join_line_problem(directory.path()?)).await
             {
                 self.report(problem);
             }
@@ -65,11 +65,11 @@ impl Agent {
         let opened = blocking(move || -> std::io::Result<(HostKeys, TunnelKey)> {
             let host = host_settings(&config, ip);
             let GossipKeys::Token(token) = &config.gossip_security.keys else {
-                let (own, seed) = open_host(&directory, host)?;
+                let (own, seed) = load_identity(&directory, host)?;
                 return Ok((HostKeys { own, store: None }, seed));
             };
             let (store, seed) = KeyStore::open(directory, token, host)?;
-            let (own, store) = (store.own().clone(), Some(Arc::new(store)));
+            let (own, store) = (store.identity().clone(), Some(Arc::new(store)));
             Ok((HostKeys { own, store }, seed))
         });
         let (keys, seed) = opened
@@ -120,8 +120,8 @@ impl Agent {
             return;
         }
         self.spawn(KeyServer::OwnKeys(keys.own.clone(), gossip.clone()).serve(connections_rx));
-        self.spawn(problems::report_own_keys(gossip.clone()));
-        compat::serve_own_keys(responder, gossip.clone());
+        self.spawn(problems::report_manual_keys(gossip.clone()));
+        compat::serve_manual_keys(responder, gossip.clone());
         if let GossipKeys::File(path) = &self.config.gossip_security.keys {
             let follow = key_file::follow(path.clone(), gossip.clone(), self.shutdown.clone());
             sys::task::spawn_tracked(&self.tasks, follow);
@@ -142,7 +142,7 @@ fn publish_trust(trust: &Trust, host_tx: &watch::Sender<LocalHost>) {
     let (now, guests) = (SystemTime::now().into(), trust.roster.guests.iter());
     let valid = guests.filter(|(_, guest)| guest.is_valid(now));
     let guests = BTreeMap::from_iter(valid.map(|(key, guest)| (*key, guest.access.clone())));
-    let expelled = trust.roster.expelled();
+    let expelled = trust.roster.expelled_fingerprints();
     host_tx.send_if_modified(|host| {
         let published = &mut host.tunnel_trust;
         let has_changed = published.expelled != expelled || published.guests != guests;

@@ -11,7 +11,7 @@ const PLACEHOLDERS: [&str; 3] = ["localhost", "localhost.localdomain", "(none)"]
 
 /// Waits until a changed host name yields a valid configuration whose node name differs from
 /// `name`, and returns that configuration.
-pub(super) async fn renamed(name: String, resolve: impl Fn() -> Option<Config>) -> Config {
+pub(super) async fn wait_for_rename(name: String, resolve: impl Fn() -> Option<Config>) -> Config {
     let mut seen = name.clone();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;

@@ -12,7 +12,7 @@ use std::{
     },
 };
 
-use ::net::port_trouble::AgentPort;
+use ::net::agent_port::AgentPort;
 use problem::Problem;
 
 /// Locks the port until the returned socket is dropped; `None` if the system refuses abstract sockets. The socket
@@ -28,7 +28,7 @@ pub(super) fn lock(gossip: SocketAddr) -> Result<Option<UnixDatagram>, Problem> 
             let port = AgentPort::Gossip;
             let owner = port.owner(gossip).or_else(|| port.owner(anywhere));
             let is_visible = owner.is_some();
-            let mut problem = port.in_use(gossip, owner);
+            let mut problem = port.in_use_problem(gossip, owner);
             problem
                 .what
                 .insert_str(0, "an agent already runs on this host, and ");

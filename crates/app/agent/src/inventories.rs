@@ -22,8 +22,9 @@ impl Agent {
             resolver: self.resolver.clone(),
         };
         let answering = reader.clone();
-        let answer = self.answerer(async move |question| Some(answering.answer(question).await));
-        gossip.responder.start(answer);
+        let answer =
+            self.blocking_handler(async move |question| Some(answering.respond(question).await));
+        gossip.responder.add_handler(answer);
         reader
     }
 }

@@ -15,16 +15,16 @@ use std::{
 use ::api::{http::JoinRequest, schema::Joined};
 use cluster_state::{
     join::{
-        is_own,
+        is_own_address,
         known_members::KnownMembers,
         resolve,
-        seeds::{LineSource, Seed, Seeds},
+        seeds::{JoinLineSource, Seed, Seeds},
     },
     member_meta,
 };
-use config::{AgentFlags, Config, Purpose, advertise::advertise_address, seeds_of};
+use config::{AgentFlags, Config, ResolvePurpose, advertise::advertise_address, seeds_of};
 use keys::{
-    commands::JoinOrder,
+    commands::JoinLineChange,
     join::trial_join::{Admission, Candidate},
     key_file::GossipKeys,
     store::{
@@ -39,7 +39,8 @@ use memberlist::{Handle, Subnet};
 use net::bind_address;
 use problem::Problem;
 use sys::{
-    files::state_file::StateDirectory, process::signals::Stop, task::blocking, text::at_most,
+    files::state_file::StateDirectory, process::signals::StopMode, task::blocking,
+    text::format_list_up_to,
 };
 use tokio::sync::mpsc;
 use tracing::info;
@@ -60,20 +61,20 @@ pub(super) struct JoinCommands {
 }
 
 /// A join line that is stored but not yet in use.
-pub(super) struct NewLine {
+pub(super) struct PendingJoinLine {
     /// The configuration that results from the new line.
     pub(super) config: Config,
-    /// How to stop the running agent: [`Stop::Restart`] if the host stays in its current cluster.
-    pub(super) stop: Stop,
+    /// How to stop the running agent: [`StopMode::Restart`] if the host stays in its current cluster.
+    pub(super) stop: StopMode,
 }
 
 /// The result of validating a join request.
-enum Decision {
+enum JoinDecision {
     /// This host is already in the join line's cluster.
     Keep,
     /// Store the join line. There is no admission if the host stays in its cluster or is the first
     /// host.
-    Take(JoinToken, Box<NewLine>, Option<Admission>),
+    Take(JoinToken, Box<PendingJoinLine>, Option<Admission>),
 }
 
 impl JoinCommands {
@@ -93,7 +94,11 @@ impl JoinCommands {
     }
 
     /// Handles join requests until one has stored a new join line.
-    pub(super) async fn next_line(&mut self, agent: &Agent, flags: &AgentFlags) -> NewLine {
+    pub(super) async fn wait_for_new_line(
+        &mut self,
+        agent: &Agent,
+        flags: &AgentFlags,
+    ) -> PendingJoinLine {
         while let Some(JoinRequest {
             order,
             mut reply_tx,
@@ -103,7 +108,7 @@ impl JoinCommands {
                 decision = self.decide(agent, flags, order) => decision,
                 () = reply_tx.closed() => Err(Problem::failed(PART, "the command was interrupted")),
             };
-            let outcome = async { self.carry_out(decision?).await }.await;
+            let outcome = async { self.apply_decision(decision?).await }.await;
             let (reply, new_line) = match outcome {
                 Ok((joined, new_line)) => (Ok(joined), new_line),
                 Err(problem) => (Err(problem), None),
@@ -124,8 +129,8 @@ impl JoinCommands {
     }
 
     /// Prepares the state directory for the new line, once the agent has stopped writing to it.
-    pub(super) async fn finish(self, new_line: &NewLine) {
-        if new_line.stop == Stop::Leave {
+    pub(super) async fn finish(self, new_line: &PendingJoinLine) {
+        if new_line.stop == StopMode::Leave {
             blocking(move || KnownMembers::forget(&self.directory)).await;
         }
     }
@@ -134,8 +139,8 @@ impl JoinCommands {
         &self,
         agent: &Agent,
         flags: &AgentFlags,
-        order: JoinOrder,
-    ) -> Result<Decision, Problem> {
+        order: JoinLineChange,
+    ) -> Result<JoinDecision, Problem> {
         match order.line.as_deref().map(JoinToken::parse) {
             None => self.begin_cluster(agent, flags, order.address).await,
             Some(Ok(token)) => self.join(agent, flags, token, order.may_leave).await,
@@ -145,9 +150,12 @@ impl JoinCommands {
         }
     }
 
-    async fn carry_out(&self, decision: Decision) -> Result<(Joined, Option<NewLine>), Problem> {
+    async fn apply_decision(
+        &self,
+        decision: JoinDecision,
+    ) -> Result<(Joined, Option<PendingJoinLine>), Problem> {
         let has_peers = self.has_live_peers();
-        let Decision::Take(token, new_line, admission) = decision else {
+        let JoinDecision::Take(token, new_line, admission) = decision else {
             return Ok((
                 Joined {
                     has_peers,
@@ -161,10 +169,10 @@ impl JoinCommands {
             move || join_line_file::write(directory.path().ok_or(io::ErrorKind::NotFound)?, &token);
         blocking(write)
             .await
-            .map_err(|error| not_stored(self.directory.path(), &error))?;
+            .map_err(|error| store_failure_problem(self.directory.path(), &error))?;
         let joined = Joined {
             restarts: true,
-            has_peers: admission.is_some() || (has_peers && new_line.stop == Stop::Restart),
+            has_peers: admission.is_some() || (has_peers && new_line.stop == StopMode::Restart),
             cannot_connect: admission.and_then(|admission| admission.cannot_connect),
         };
         Ok((joined, Some(*new_line)))
@@ -176,7 +184,7 @@ impl JoinCommands {
         agent: &Agent,
         flags: &AgentFlags,
         address: Option<IpAddr>,
-    ) -> Result<Decision, Problem> {
+    ) -> Result<JoinDecision, Problem> {
         let (config, port) = (&agent.config, self.gossip.local_addr().port());
         // A host that is its own seed advertises that address. Otherwise it needs no seed: it
         // remembers the hosts that join it.
@@ -184,32 +192,32 @@ impl JoinCommands {
             address.filter(|ip| *ip != agent.advertised() && bind_address::is_present(*ip));
         let seeds = Vec::from_iter(address.map(|ip| SocketAddr::new(ip, port).to_string()));
         let token = match &config.gossip_security.keys {
-            GossipKeys::None => self.first_line(agent).await?,
+            GossipKeys::None => self.new_cluster_token(agent).await?,
             GossipKeys::Token(token)
                 if address.is_some() && self.is_founder_alone(agent, token).await =>
             {
                 token.clone()
             }
-            _ => return Ok(Decision::Keep),
+            _ => return Ok(JoinDecision::Keep),
         };
         let token = JoinToken { seeds, ..token };
-        let (config, stop) = (config_with(agent, flags, &token)?, Stop::Leave);
-        Ok(Decision::Take(
+        let (config, stop) = (config_with(agent, flags, &token)?, StopMode::Leave);
+        Ok(JoinDecision::Take(
             token,
-            Box::new(NewLine { config, stop }),
+            Box::new(PendingJoinLine { config, stop }),
             None,
         ))
     }
 
     /// Whether `invite` has stored this line, and no other host has joined since.
     async fn is_founder_alone(&self, agent: &Agent, token: &JoinToken) -> bool {
-        agent.config.line_source() == Some(LineSource::Stored)
+        agent.config.line_source() == Some(JoinLineSource::Stored)
             && !token.is_invitation
             && self.known_peers(agent).await.is_empty()
     }
 
     /// Returns a line without seeds for a host that has no key, unless that would cut it off from other hosts.
-    async fn first_line(&self, agent: &Agent) -> Result<JoinToken, Problem> {
+    async fn new_cluster_token(&self, agent: &Agent) -> Result<JoinToken, Problem> {
         let config = &agent.config;
         let (seeds, unresolved) = resolve(&config.join_settings(), &agent.resolver).await;
         let seeds = seeds
@@ -221,7 +229,7 @@ impl JoinCommands {
             others.extend(seeds.map(|seed| seed.to_string()));
         }
         if !others.is_empty() {
-            let others = at_most(others, NAMED_MAX);
+            let others = format_list_up_to(others, NAMED_MAX);
             return Err(Problem::failed(PART, "this agent has no join line")
                 .because(format!(
                     "it is in a cluster with {others} in plain text, and a \
@@ -235,7 +243,7 @@ impl JoinCommands {
         let (directory, name) = (self.directory.clone(), config.node_name.clone());
         let key = blocking(move || state_files::first_key(&directory, &name)).await;
         Ok(JoinToken {
-            key: key.map_err(|error| no_first_key(self.directory.path(), error))?,
+            key: key.map_err(|error| first_key_problem(self.directory.path(), error))?,
             is_invitation: false,
             is_open: false,
             is_private: false,
@@ -250,10 +258,10 @@ impl JoinCommands {
         flags: &AgentFlags,
         token: JoinToken,
         may_leave: bool,
-    ) -> Result<Decision, Problem> {
+    ) -> Result<JoinDecision, Problem> {
         let config = config_with(agent, flags, &token)?;
         let candidate = self.candidate(agent, &token, &config).await?;
-        let hosts = LineHosts::resolve(agent, &token, &config, &self.gossip).await;
+        let hosts = JoinLineHosts::resolve(agent, &token, &config, &self.gossip).await;
         let has_its_keys = candidate.cluster == StoredCluster::Same && !candidate.is_expelled();
         let uses_its_keys = has_its_keys
             && self
@@ -270,18 +278,18 @@ impl JoinCommands {
         if is_repeated
             || (is_in_its_cluster && present.is_private == config.gossip_security.is_private)
         {
-            return Ok(Decision::Keep);
+            return Ok(JoinDecision::Keep);
         }
-        if config.line_source() != Some(LineSource::Stored) {
-            return Err(key_in_settings(&agent.config));
+        if config.line_source() != Some(JoinLineSource::Stored) {
+            return Err(key_in_settings_problem(&agent.config));
         }
         let converts_plain_text =
             token.is_open && self.keys.is_none() && (hosts.has_peer || is_own_line);
         if is_in_its_cluster || converts_plain_text {
-            let stop = Stop::Restart;
-            return Ok(Decision::Take(
+            let stop = StopMode::Restart;
+            return Ok(JoinDecision::Take(
                 token,
-                Box::new(NewLine { config, stop }),
+                Box::new(PendingJoinLine { config, stop }),
                 None,
             ));
         }
@@ -294,14 +302,14 @@ impl JoinCommands {
             true => None,
             false => Some(
                 hosts
-                    .apply(&candidate, &config.gossip_security.allow_from)
+                    .request_admission(&candidate, &config.gossip_security.allow_from)
                     .await?,
             ),
         };
-        let stop = Stop::Leave;
-        Ok(Decision::Take(
+        let stop = StopMode::Leave;
+        Ok(JoinDecision::Take(
             token,
-            Box::new(NewLine { config, stop }),
+            Box::new(PendingJoinLine { config, stop }),
             admission,
         ))
     }
@@ -328,18 +336,23 @@ impl JoinCommands {
 
     fn set_moving(&self, is_moving: bool) {
         if let Some(keys) = &self.keys {
-            keys.set_moving(is_moving);
+            keys.set_switching_cluster(is_moving);
         }
     }
 
     fn is_own(&self, agent: &Agent, address: SocketAddr) -> bool {
-        is_own(address, agent.advertised(), self.gossip.local_addr())
+        is_own_address(address, agent.advertised(), self.gossip.local_addr())
     }
 
     /// Returns the names of the other hosts of this host's cluster, including those that are down and may return.
     async fn known_peers(&self, agent: &Agent) -> Vec<String> {
         let live = self.gossip.members().into_iter().map(|member| member.name);
-        let lost = self.gossip.lost().await.into_iter().map(|lost| lost.name);
+        let lost = self
+            .gossip
+            .lost_members()
+            .await
+            .into_iter()
+            .map(|lost| lost.name);
         let mut names = Vec::from_iter(live.chain(lost));
         names.retain(|name| *name != agent.config.node_name);
         if let Some(keys) = &self.keys {
@@ -356,7 +369,7 @@ impl JoinCommands {
         }
         let what = format!(
             "this host is in a cluster with {}",
-            at_most(peers, NAMED_MAX)
+            format_list_up_to(peers, NAMED_MAX)
         );
         let problem = Problem::failed(PART, what)
             .because("the join line lists no live member of that cluster");
@@ -368,7 +381,7 @@ impl JoinCommands {
 }
 
 /// The hosts that a join line lists.
-struct LineHosts {
+struct JoinLineHosts {
     seeds: Seeds,
     /// The addresses of other hosts.
     addresses: BTreeMap<SocketAddr, Seed>,
@@ -378,7 +391,7 @@ struct LineHosts {
     has_peer: bool,
 }
 
-impl LineHosts {
+impl JoinLineHosts {
     async fn resolve(agent: &Agent, token: &JoinToken, config: &Config, gossip: &Handle) -> Self {
         let seeds = Seeds {
             list: seeds_of(token),
@@ -386,9 +399,13 @@ impl LineHosts {
         };
         let (all, unresolved) = resolve(&seeds, &agent.resolver).await;
         let mut addresses = all.clone();
-        addresses.retain(|address, _| !is_own(*address, agent.advertised(), gossip.local_addr()));
+        addresses.retain(|address, _| {
+            !is_own_address(*address, agent.advertised(), gossip.local_addr())
+        });
         let (mut has_this_host, mut has_peer) = (addresses.len() < all.len(), false);
-        let inviter = token.invited().map(|invited| invited.inviter);
+        let inviter = token
+            .invitation_credentials()
+            .map(|invited| invited.inviter);
         for member in gossip.members() {
             let is_inviter = inviter.is_some() && member_meta::host_key(&member.meta) == inviter;
             match member.name == config.node_name {
@@ -407,7 +424,11 @@ impl LineHosts {
 
     /// Asks the join line's hosts to admit this host. `allowed` are the networks from which this
     /// host accepts gossip.
-    async fn apply(&self, candidate: &Candidate, allowed: &[Subnet]) -> Result<Admission, Problem> {
+    async fn request_admission(
+        &self,
+        candidate: &Candidate,
+        allowed: &[Subnet],
+    ) -> Result<Admission, Problem> {
         let is_allowed = |address: &SocketAddr| {
             allowed.is_empty() || allowed.iter().any(|subnet| subnet.contains(address.ip()))
         };
@@ -426,7 +447,7 @@ impl LineHosts {
             let of_seed = self.addresses.iter().filter(|(_, other)| *other == seed);
             in_order.extend(of_seed.map(|(address, _)| *address));
         }
-        match candidate.apply(&in_order).await {
+        match candidate.request_admission(&in_order).await {
             Ok(admission) => Ok(admission),
             Err(Some((address, error))) => Err(self.seeds.problem(&self.addresses[&address], error.kind, error.reason)),
             Err(None) => Err(self.unresolved.clone().unwrap_or_else(|| {
@@ -442,7 +463,9 @@ impl LineHosts {
 /// Returns the configuration with which the agent starts once it has stored this line.
 fn config_with(agent: &Agent, flags: &AgentFlags, token: &JoinToken) -> Result<Config, Problem> {
     let directories = &agent.config.user_directories;
-    let config = flags.resolve_with_line(Purpose::Agent, directories, &|_| Ok(Some(token.clone())));
+    let config = flags.resolve_with_line(ResolvePurpose::Agent, directories, &|_| {
+        Ok(Some(token.clone()))
+    });
     config.map_err(|errors| {
         let errors = Vec::from_iter(errors.iter().map(ToString::to_string));
         Problem::failed(PART, "the agent's settings conflict with the join line")
@@ -450,7 +473,7 @@ fn config_with(agent: &Agent, flags: &AgentFlags, token: &JoinToken) -> Result<C
     })
 }
 
-fn key_in_settings(config: &Config) -> Problem {
+fn key_in_settings_problem(config: &Config) -> Problem {
     let variable = match config.gossip_security.keys {
         GossipKeys::File(_) => "SIDECAR_GOSSIP_KEY_FILE",
         GossipKeys::Given(_) => "SIDECAR_GOSSIP_KEY",
@@ -466,9 +489,9 @@ fn key_in_settings(config: &Config) -> Problem {
     )
 }
 
-fn no_first_key(directory: Option<&Path>, error: FirstKeyError) -> Problem {
+fn first_key_problem(directory: Option<&Path>, error: FirstKeyError) -> Problem {
     match error {
-        FirstKeyError::Failed(error) => not_stored(directory, &error),
+        FirstKeyError::Failed(error) => store_failure_problem(directory, &error),
         in_use @ FirstKeyError::InUse(_) => Problem::failed(
             PART,
             "this agent runs without its join line",
@@ -481,7 +504,7 @@ fn no_first_key(directory: Option<&Path>, error: FirstKeyError) -> Problem {
     }
 }
 
-fn not_stored(directory: Option<&Path>, error: &io::Error) -> Problem {
+fn store_failure_problem(directory: Option<&Path>, error: &io::Error) -> Problem {
     let Some(directory) = directory else {
         return Problem::failed(PART, "cannot store the join line")
             .fix("set SIDECAR_STATE_DIR to a writable directory, and restart the agent");
@@ -504,7 +527,7 @@ mod tests {
     #[test]
     fn full_disk_is_reported_with_its_path() {
         let error = io::Error::from(io::ErrorKind::StorageFull);
-        let problem = not_stored(Some(Path::new("/srv/state")), &error);
+        let problem = store_failure_problem(Some(Path::new("/srv/state")), &error);
         assert!(problem.what.ends_with("/srv/state"), "{problem}");
         assert!(problem.remedy.starts_with("free space"), "{problem}");
     }

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use cluster_state::status::SeedStatus;
-use keys::store::{Exclusion, KeyStore};
+use keys::store::{KeyStore, NotMemberError};
 use memberlist::Handle;
 use tokio::sync::watch;
 
@@ -28,23 +28,23 @@ pub(super) enum JoinState {
 
 /// Whether this agent has peers, has lost them, or has never had any.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Peers {
+enum PeerState {
     Never,
     Lost,
     Present,
 }
 
 impl JoinState {
-    fn of(peers: Peers, seeds: &[SeedStatus], exclusion: Option<Exclusion>) -> Self {
+    fn evaluate(peers: PeerState, seeds: &[SeedStatus], exclusion: Option<NotMemberError>) -> Self {
         match (exclusion, peers) {
-            (Some(Exclusion::Expelled), _) => Self::Expelled,
-            (Some(Exclusion::NotAdmitted), _) => Self::Refused,
-            (None, Peers::Present) => Self::Joined,
+            (Some(NotMemberError::Expelled), _) => Self::Expelled,
+            (Some(NotMemberError::NotAdmitted), _) => Self::Refused,
+            (None, PeerState::Present) => Self::Joined,
             // The last host of a cluster stays ready if another machine takes the address of its seed.
-            (None, Peers::Lost) => Self::Alone,
-            (None, Peers::Never) if seeds.iter().any(|seed| seed.refuses) => Self::Refused,
-            (None, Peers::Never) if seeds.iter().any(|seed| !seed.joined) => Self::Alone,
-            (None, Peers::Never) => Self::First,
+            (None, PeerState::Lost) => Self::Alone,
+            (None, PeerState::Never) if seeds.iter().any(|seed| seed.refuses) => Self::Refused,
+            (None, PeerState::Never) if seeds.iter().any(|seed| !seed.joined) => Self::Alone,
+            (None, PeerState::Never) => Self::First,
         }
     }
 
@@ -76,17 +76,18 @@ impl Agent {
         let mut status_rx = self.statuses.cluster_tx.subscribe();
         let mut trust_rx = keys.as_ref().map(|keys| keys.subscribe());
         let exclusion = move || keys.as_ref()?.require_membership().err();
-        let mut peers = Peers::Never;
-        let (state_tx, state_rx) = watch::channel(JoinState::of(peers, &[], exclusion()));
+        let mut peers = PeerState::Never;
+        let (state_tx, state_rx) = watch::channel(JoinState::evaluate(peers, &[], exclusion()));
         let (is_excluded_tx, is_excluded_rx) = watch::channel(state_rx.borrow().is_excluded());
         self.spawn(async move {
             loop {
                 if members_rx.borrow_and_update().len() > 1 {
-                    peers = Peers::Present;
-                } else if peers == Peers::Present {
-                    peers = Peers::Lost;
+                    peers = PeerState::Present;
+                } else if peers == PeerState::Present {
+                    peers = PeerState::Lost;
                 }
-                let state = JoinState::of(peers, &status_rx.borrow_and_update().seeds, exclusion());
+                let state =
+                    JoinState::evaluate(peers, &status_rx.borrow_and_update().seeds, exclusion());
                 if *state_tx.borrow() != state {
                     state_tx.send_replace(state);
                     is_excluded_tx.send_replace(state.is_excluded());
@@ -119,26 +120,26 @@ mod tests {
         };
         let (own, silent, refusing) = (seed(true, false), seed(false, false), seed(false, true));
         for (peers, seed, exclusion, expected) in [
-            (Peers::Never, &own, None, JoinState::First),
-            (Peers::Never, &silent, None, JoinState::Alone),
-            (Peers::Never, &refusing, None, JoinState::Refused),
-            (Peers::Lost, &refusing, None, JoinState::Alone),
-            (Peers::Present, &refusing, None, JoinState::Joined),
+            (PeerState::Never, &own, None, JoinState::First),
+            (PeerState::Never, &silent, None, JoinState::Alone),
+            (PeerState::Never, &refusing, None, JoinState::Refused),
+            (PeerState::Lost, &refusing, None, JoinState::Alone),
+            (PeerState::Present, &refusing, None, JoinState::Joined),
             (
-                Peers::Never,
+                PeerState::Never,
                 &silent,
-                Some(Exclusion::NotAdmitted),
+                Some(NotMemberError::NotAdmitted),
                 JoinState::Refused,
             ),
             (
-                Peers::Present,
+                PeerState::Present,
                 &own,
-                Some(Exclusion::Expelled),
+                Some(NotMemberError::Expelled),
                 JoinState::Expelled,
             ),
         ] {
             assert_eq!(
-                JoinState::of(peers, std::slice::from_ref(seed), exclusion),
+                JoinState::evaluate(peers, std::slice::from_ref(seed), exclusion),
                 expected
             );
         }

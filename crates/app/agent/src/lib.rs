@@ -44,12 +44,12 @@ use std::{
 use ::api::{http::CHANGES_MAX, webhooks::ListenerStatus};
 use catalog::LocalHost;
 use cluster_state::{status::ClusterStatus, writer::WriterCommand};
-use config::{AgentFlags, Config, Purpose, advertise::AddressSelector};
+use config::{AgentFlags, Config, ResolvePurpose, advertise::AddressSelector};
 use discovery::{Sources, docker::jobs::Jobs};
 use futures_util::future::LocalBoxFuture;
 use health::Checks;
 use net::{
-    advertise::{Advertised, Rule},
+    advertise::{AdvertisedAddress, SelectionRule},
     resolver::Resolver,
 };
 use problem::{Problem, Reporter};
@@ -57,8 +57,8 @@ use routes::View;
 use sys::{
     journal::{Cursor, Journal, SharedJournal},
     process::{
-        few_descriptors, raise_descriptor_limit,
-        signals::{Signals, Stop},
+        low_descriptor_limit_warning, raise_descriptor_limit,
+        signals::{Signals, StopMode},
     },
     version::Version,
 };
@@ -153,13 +153,13 @@ async fn run_member(
     let _instance_lock = instance_lock::lock(config.gossip_bind)?;
     let (config, _directory_locks) = stored_state::lock_user_directories(config, flags)?;
     let directories = config.user_directories.clone();
-    let resolve = || flags.resolve_in(Purpose::Agent, &directories).ok();
-    let renamed = host_name::renamed(config.node_name.clone(), resolve);
+    let resolve = || flags.resolve_in(ResolvePurpose::Agent, &directories).ok();
+    let renamed = host_name::wait_for_rename(config.node_name.clone(), resolve);
     raise_descriptor_limit();
     let mut reporter = Reporter::default();
     let warnings = config.warnings.iter();
     let warnings = warnings.map(|warning| Problem::warning("config", warning));
-    reporter.set(warnings.chain(few_descriptors()));
+    reporter.set(warnings.chain(low_descriptor_limit_warning()));
     let resolver = Resolver::default();
     let mut selector = AddressSelector::new(&config, resolver.clone());
     let advertised = selector.choose(None).await;
@@ -168,7 +168,7 @@ async fn run_member(
         host_tx: watch::Sender::new(address::local_host(&config, advertised.ip)),
         jobs_tx: watch::Sender::default(),
         chosen_address: match advertised.rule {
-            Rule::Nothing => Ipv4Addr::UNSPECIFIED.into(),
+            SelectionRule::Nothing => Ipv4Addr::UNSPECIFIED.into(),
             _ => advertised.ip,
         },
         config,
@@ -186,49 +186,49 @@ async fn run_member(
     };
     let (running, mut join_commands) = tokio::select! {
         started = agent.start(advertised, selector) => started?,
-        _ = signals.stop() => {
+        _ = signals.wait_for_stop() => {
             agent.stop_tasks().await;
             info!("stopped while starting");
             return Ok(None);
         }
     };
     let stop = tokio::select! {
-        stop = signals.stop() => stop,
+        stop = signals.wait_for_stop() => stop,
         config = renamed => {
             // The old name leaves the cluster. The data plane stays, as in a restart.
-            agent.stop(Stop::Leave, running).await;
+            agent.stop(StopMode::Leave, running).await;
             return Ok(Some(config));
         }
         () = agent.found_original.cancelled() => {
             let config = agent.config.clone();
-            agent.stop(Stop::Leave, running).await;
+            agent.stop(StopMode::Leave, running).await;
             return Ok(Some(config));
         }
-        new_line = join_commands.next_line(&agent, flags) => {
+        new_line = join_commands.wait_for_new_line(&agent, flags) => {
             agent.stop(new_line.stop, running).await;
             join_commands.finish(&new_line).await;
             return Ok(Some(new_line.config));
         }
     };
     let stop = match stop {
-        Stop::Leave if agent.config.leave_on_stop => Stop::Leave,
-        _ => Stop::Restart,
+        StopMode::Leave if agent.config.leave_on_stop => StopMode::Leave,
+        _ => StopMode::Restart,
     };
     #[cfg(target_os = "linux")]
     systemd::notify_stopping();
     match stop {
-        Stop::Leave => {
+        StopMode::Leave => {
             info!("leaving the cluster; a second signal ends the process at once");
             agent.leaving.cancel();
         }
-        Stop::Restart => info!(
+        StopMode::Restart => info!(
             "stopping for a restart, without leaving the cluster: other hosts keep this host's \
              services until the suspicion timeout; a second signal ends the process at once"
         ),
     }
     tokio::select! {
         () = agent.stop(stop, running) => Ok(None),
-        _ = signals.stop() => {
+        _ = signals.wait_for_stop() => {
             warn!("stopped at once by a second signal");
             logging::flush();
             std::process::exit(1)
@@ -241,7 +241,7 @@ impl Agent {
     /// own.
     async fn start(
         &self,
-        advertised: Advertised,
+        advertised: AdvertisedAddress,
         selector: AddressSelector,
     ) -> anyhow::Result<(RunningAgent, JoinCommands)> {
         let config = &self.config;
@@ -252,7 +252,7 @@ impl Agent {
             .start_gossip(&advertised, selector, &stored, &views_rx)
             .await?;
         let (keys, responder) = (gossip.keys.clone(), gossip.responder.clone());
-        let is_copy = gossip.namesake.is_copy;
+        let is_copy = gossip.clone_check.is_copy;
         let sources = self.initial_sources().await;
         let source_events_rx = self.start_discovery(&sources);
         let (local_rx, listeners_rx) = self.start_health(source_events_rx);
@@ -285,7 +285,7 @@ impl Agent {
         let is_current_rx = if is_copy {
             watch::channel(false).1
         } else {
-            self.start_attachment(&handle, &views_rx, &commands_tx, keys.clone())
+            self.start_reachability_probes(&handle, &views_rx, &commands_tx, keys.clone())
         };
         let catalog = (views_rx.clone(), is_current_rx.clone());
         self.start_guests(keys.clone(), &handle, guests_rx, catalog, &traffic.own);
@@ -342,7 +342,7 @@ impl Agent {
     }
 
     /// Wraps an async query handler in a blocking one, as the query responder requires.
-    fn answerer<Q, A, F: AsyncFn(Q) -> Option<A>>(
+    fn blocking_handler<Q, A, F: AsyncFn(Q) -> Option<A>>(
         &self,
         answer: F,
     ) -> impl Fn(Q) -> Option<A> + use<Q, A, F> {
@@ -365,17 +365,17 @@ impl Agent {
         *self.advertise_tx.borrow()
     }
 
-    /// Stops all components. [`Stop::Leave`] first announces that this host leaves, while everything still works.
+    /// Stops all components. [`StopMode::Leave`] first announces that this host leaves, while everything still works.
     /// Otherwise gossip stops last: peers suspect this host only after that.
-    async fn stop(self, how: Stop, running: RunningAgent) {
+    async fn stop(self, how: StopMode, running: RunningAgent) {
         let RunningAgent {
             gossip,
             commands_tx,
         } = running;
-        if how == Stop::Leave {
+        if how == StopMode::Leave {
             let (done_tx, done_rx) = oneshot::channel();
             if commands_tx
-                .send(WriterCommand::Farewell(done_tx))
+                .send(WriterCommand::DeregisterAll(done_tx))
                 .await
                 .is_ok()
                 && tokio::time::timeout(LEAVE_TIMEOUT, done_rx).await.is_err()

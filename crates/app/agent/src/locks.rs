@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use cluster_state::locks::{Grantor, Holder, Request};
+use cluster_state::locks::{Grantor, HolderRequest, LockHolder};
 #[cfg(target_os = "linux")]
 use discovery::docker::stand_in_callers::StandInCallers;
 use routes::View;
@@ -25,14 +25,14 @@ impl Agent {
         directory: StateDirectory,
         gossip: &Gossip,
         views_rx: &watch::Receiver<Arc<View>>,
-    ) -> mpsc::Sender<Request> {
+    ) -> mpsc::Sender<HolderRequest> {
         let stored = directory.clone();
         let own = blocking(move || Grantor::load(stored)).await;
         let answering = own.clone();
-        let answer = move |question| answering.answer(&question);
-        gossip.responder.start(answer);
+        let answer = move |question| answering.respond(&question);
+        gossip.responder.add_handler(answer);
         self.spawn(own.clone().expire(gossip.handle.clone(), views_rx.clone()));
-        let holder = Holder {
+        let holder = LockHolder {
             gossip: gossip.handle.clone(),
             own,
             views_rx: views_rx.clone(),
@@ -42,7 +42,7 @@ impl Agent {
         self.spawn(holder.run(requests_rx));
         #[cfg(target_os = "linux")]
         if let Some(path) = directory.path() {
-            let stand_ins = path.join(super::data_plane::STAND_INS);
+            let stand_ins = path.join(super::data_plane::STAND_INS_DIR);
             let callers = StandInCallers::new(self.config.docker.clone(), self.resolver.clone());
             self.spawn(callers.clone().follow(self.host_tx.subscribe()));
             self.spawn(socket::serve(stand_ins, requests_tx.clone(), callers));

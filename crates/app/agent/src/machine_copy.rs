@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 
 use cluster_state::{
     data_homes::{
-        HomeKeeper,
-        machine_copy::{self, Namesake},
+        HomeManager,
+        machine_copy::{self, MachineCopyQuery},
     },
     peer_query::QueryResponder,
 };
@@ -22,8 +22,8 @@ impl Agent {
         gossip: &Handle,
         responder: &QueryResponder,
         stored: &StoredState,
-    ) -> Namesake {
-        let mut own = Namesake {
+    ) -> MachineCopyQuery {
+        let mut own = MachineCopyQuery {
             name: self.config.node_name.clone(),
             address: self.advertised(),
             is_copy: stored.homes.origin.is_copy,
@@ -34,16 +34,16 @@ impl Agent {
         let (copies_tx, copies_rx) = watch::channel(None);
         self.spawn(machine_copy::report(copies_rx));
         let answering = own.clone();
-        responder.start(move |other| Some(answering.answer(other, &copies_tx)));
+        responder.add_handler(move |other| Some(answering.respond(other, &copies_tx)));
         own
     }
 
     /// Finishes the clone check, which may last for a probation period, and stores its result.
     pub(super) fn finish_copy_test(
         &self,
-        own: Namesake,
+        own: MachineCopyQuery,
         gossip: Handle,
-        keeper: HomeKeeper,
+        keeper: HomeManager,
         stored: &StoredState,
     ) {
         let (former, found) = (former_address(&gossip, stored), self.found_original.clone());
@@ -55,11 +55,11 @@ impl Agent {
             .collect();
         self.spawn(async move {
             if own.is_copy {
-                keeper.end_probation(true).await;
+                keeper.finish_copy_check(true).await;
                 own.notify(gossip, members).await;
             } else if let Some(former) = former {
-                let is_copy = own.awaits_original_at(&gossip, former).await;
-                keeper.end_probation(is_copy).await;
+                let is_copy = own.wait_for_original_at(&gossip, former).await;
+                keeper.finish_copy_check(is_copy).await;
                 if is_copy {
                     found.cancel();
                 }

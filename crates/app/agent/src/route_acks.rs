@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use cluster_state::route_ack::RoutedState;
-use proxy::plane::{Planes, Served};
+use proxy::plane::{Planes, ServedRoutes};
 use routes::View;
 use tokio::{
     sync::watch,
@@ -35,7 +35,7 @@ async fn confirm(
     routed_tx: watch::Sender<RoutedState>,
     is_following_tx: watch::Sender<bool>,
 ) -> Option<()> {
-    planes.vacated.cancelled().await;
+    planes.ports_released.cancelled().await;
     let mut reports_rx = planes.reports.subscribe();
     loop {
         // Wait for this view to be applied before looking at newer ones: under constant change, a
@@ -62,7 +62,7 @@ async fn confirm(
 }
 
 /// Returns the state to report when the data planes serve the routes of a view.
-fn routed_state(view: &View, served: Served) -> RoutedState {
+fn routed_state(view: &View, served: ServedRoutes) -> RoutedState {
     let excluded = view.routes.excluded.iter();
     let mut left_out = served.missing_instances;
     left_out.extend(excluded.map(|instance| (instance.hostname.clone(), instance.id.clone())));

@@ -30,7 +30,7 @@ impl Agent {
                 sources.clone()
             }
             Discovery::Automatic => {
-                discovery::present(
+                discovery::detect_available(
                     &self.config.docker,
                     &self.config.static_file,
                     &self.resolver,
@@ -51,7 +51,7 @@ impl Agent {
             docker_rules: discovery::docker::LabelRules {
                 agent_ports: self.agent_ports(),
                 bind_ip: self.config.bind_ip,
-                check_remarks: health::remarks,
+                check_diagnostics: health::check_diagnostics,
             },
             docker_hold: self.config.docker_hold,
             kubernetes: self.config.kubernetes.clone(),
@@ -115,7 +115,7 @@ impl Agent {
     fn instance_dialer(&self) -> Dialer {
         let host_rx = self.host_tx.subscribe();
         let resolver = self.resolver.clone().with_static_addresses(host_rx.clone());
-        Dialer::new(resolver).entering(move |listed| {
+        Dialer::new(resolver).with_namespaces(move |listed| {
             let host = host_rx.borrow();
             let (_, namespace) = host.namespaces().find(|(ip, _)| *ip == listed)?;
             Some(namespace)
@@ -128,7 +128,7 @@ impl Agent {
         views_rx: &watch::Receiver<Arc<View>>,
         listeners_rx: watch::Receiver<Listeners>,
     ) {
-        let settings = webhooks::Settings {
+        let settings = webhooks::WebhookSettings {
             urls: self.config.listeners.clone(),
             hostname: self.config.node_name.clone(),
             changes,

@@ -8,7 +8,7 @@ use catalog::{LocalHost, LocalProjects};
 use problem::{Problem, Reporter};
 use proxy::plane::Planes;
 use routes::ExclusionReason;
-use sys::text::at_most;
+use sys::text::format_list_up_to;
 use tokio::{sync::watch, time::sleep};
 
 /// Interval between checks. A stand-in connects within a second, and is reported only if it is
@@ -28,11 +28,12 @@ pub(super) async fn watch(mut host_rx: watch::Receiver<LocalHost>, planes: Plane
             && projects.absent_stand_ins.is_empty()
             && projects.direct.is_empty();
         let faults = faults(&projects, &planes);
-        reporter.set(Fault::ALL.into_iter().filter_map(|kind| {
+        reporter.set(LocalFault::ALL.into_iter().filter_map(|kind| {
             let lasting = faults.intersection(&before);
             let services = lasting.filter_map(|(fault, name)| (*fault == kind).then_some(name));
             let services = Vec::from_iter(services);
-            (!services.is_empty()).then(|| kind.problem(&at_most(&services, SERVICES_MAX)))
+            (!services.is_empty())
+                .then(|| kind.problem(&format_list_up_to(&services, SERVICES_MAX)))
         }));
         before = faults;
         if !is_idle {
@@ -43,7 +44,7 @@ pub(super) async fn watch(mut host_rx: watch::Receiver<LocalHost>, planes: Plane
     }
 }
 
-fn faults(projects: &LocalProjects, planes: &Planes) -> BTreeSet<(Fault, String)> {
+fn faults(projects: &LocalProjects, planes: &Planes) -> BTreeSet<(LocalFault, String)> {
     let mut unconnected = projects.stand_ins.clone();
     let status = planes.reports.builtin();
     for connected in status.iter().flat_map(|status| &status.stand_ins.services) {
@@ -51,7 +52,7 @@ fn faults(projects: &LocalProjects, planes: &Planes) -> BTreeSet<(Fault, String)
     }
     // A service on another host has two stand-ins here, and the wrong one may be connected.
     let stand_ins = unconnected.union(&projects.absent_stand_ins);
-    let mut faults = BTreeSet::from_iter(stand_ins.map(|name| (Fault::StandIn, name.clone())));
+    let mut faults = BTreeSet::from_iter(stand_ins.map(|name| (LocalFault::StandIn, name.clone())));
 
     let view = planes.views_rx.borrow().clone();
     // Report only routed services: the proxy may not start before its first route, and other
@@ -59,7 +60,7 @@ fn faults(projects: &LocalProjects, planes: &Planes) -> BTreeSet<(Fault, String)
     let is_routed = |name: &String| view.is_routing && view.routes.named.contains_key(name);
     for (name, ids) in &projects.direct {
         if ids.is_empty() {
-            faults.insert((Fault::DirectServiceStopped, name.clone()));
+            faults.insert((LocalFault::DirectServiceStopped, name.clone()));
         }
     }
     faults.retain(|(_, name)| is_routed(name));
@@ -68,20 +69,20 @@ fn faults(projects: &LocalProjects, planes: &Planes) -> BTreeSet<(Fault, String)
         if matches!(excluded.reason, ExclusionReason::SecondCopy(_))
             && ids.is_some_and(|ids| ids.contains(&excluded.id))
         {
-            faults.insert((Fault::DirectSecondCopy, excluded.service.clone()));
+            faults.insert((LocalFault::DirectSecondCopy, excluded.service.clone()));
         }
     }
     faults
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Fault {
+enum LocalFault {
     StandIn,
     DirectServiceStopped,
     DirectSecondCopy,
 }
 
-impl Fault {
+impl LocalFault {
     const ALL: [Self; 3] = [
         Self::StandIn,
         Self::DirectServiceStopped,
@@ -118,6 +119,6 @@ impl Fault {
         };
         Problem::failed("compose", what)
             .because(cause)
-            .fix(format!("{remedy} {}", routes::REDEPLOY))
+            .fix(format!("{remedy} {}", routes::REDEPLOY_REMEDY))
     }
 }

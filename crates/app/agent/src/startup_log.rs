@@ -11,8 +11,8 @@ use std::{
 use catalog::Snapshot;
 use config::{Config, Setting, variables};
 use keys::key_file::GossipKeys;
-use net::advertise::Advertised;
-use problem::shell_word;
+use net::advertise::AdvertisedAddress;
+use problem::shell_quote;
 use routes::View;
 use sys::version::Version;
 use tokio::sync::watch;
@@ -40,14 +40,14 @@ pub(super) fn log_settings(config: &Config, version: Version<'_>) {
         "sidecar {} starts",
         version
     );
-    let chosen = config.chosen();
+    let chosen = config.non_default_assignments();
     if !chosen.is_empty() {
         info!("non-default settings: {chosen}; `sidecar config` shows all settings");
     }
 }
 
 /// Logs the advertised address and whether gossip is encrypted.
-pub(super) fn log_gossip(advertised: &Advertised, gossip: &memberlist::Handle) {
+pub(super) fn log_gossip(advertised: &AdvertisedAddress, gossip: &memberlist::Handle) {
     let encrypted = if gossip.is_encrypting() {
         "encrypted"
     } else if gossip.keys().is_empty() {
@@ -56,7 +56,7 @@ pub(super) fn log_gossip(advertised: &Advertised, gossip: &memberlist::Handle) {
         "not encrypted yet; `sidecar join-token --finish` changes that"
     };
     let port = gossip.local_addr().port();
-    let Advertised { ip, rule } = advertised;
+    let AdvertisedAddress { ip, rule } = advertised;
     info!(
         chosen_by = %rule,
         "gossip is {encrypted}; other hosts reach this one at {ip}, port {port}"
@@ -75,7 +75,7 @@ impl Agent {
     ) {
         let join_advice = join_advice(&self.config, self.advertised());
         self.spawn(async move {
-            if routes::routing_begins(&mut views_rx).await.is_none() {
+            if routes::wait_for_routing(&mut views_rx).await.is_none() {
                 return;
             }
             api_logged.cancelled().await;
@@ -131,7 +131,7 @@ fn join_advice(config: &Config, advertised: IpAddr) -> Option<String> {
 fn advice_by_invitation(config: &Config, allowed: &str) -> String {
     // A join line does not contain the label.
     let label = match config.setting(variables::GOSSIP_LABEL.name()) {
-        Some(label) if !label.is_default() => format!(" with {}", label.in_shell()),
+        Some(label) if !label.is_default() => format!(" with {}", label.to_shell_assignment()),
         _ => String::new(),
     };
     format!(
@@ -148,12 +148,12 @@ fn advice_by_settings(config: &Config, advertised: IpAddr, keys: &str, allowed: 
     } else {
         SocketAddr::new(advertised, port).to_string()
     };
-    let mut settings = format!("SIDECAR_SEEDS={}", shell_word(&seed));
+    let mut settings = format!("SIDECAR_SEEDS={}", shell_quote(&seed));
     let shared = SHARED_SETTINGS
         .iter()
         .filter_map(|name| config.setting(name));
     for setting in shared.filter(|setting| !setting.is_default()) {
-        settings.push_str(&format!(" {}", setting.in_shell()));
+        settings.push_str(&format!(" {}", setting.to_shell_assignment()));
     }
     format!("to add a host{keys}{allowed}, start its agent with these settings: {settings}")
 }

@@ -6,14 +6,14 @@ use catalog::DepartedHost;
 use cluster_state::{
     data_homes::homes_file::{self, StoredHomes},
     departures::departures_file,
-    drains::drains_file::{self, Kept},
+    drains::drains_file::{self, StoredDrains},
     join::known_members::KnownMembers,
     writer::{
         self,
         claims_file::{self, StoredClaims},
     },
 };
-use config::{AgentFlags, Config, Purpose, ValueOrigin, variables::STATE_DIR};
+use config::{AgentFlags, Config, ResolvePurpose, ValueOrigin, variables::STATE_DIR};
 use discovery::containers_file;
 use keys::{key_file::GossipKeys, store::command_proof};
 use sys::{files::state_file::StateDirectory, task::blocking};
@@ -26,7 +26,7 @@ pub(super) struct StoredState {
     pub(super) directory: StateDirectory,
     pub(super) members: KnownMembers,
     pub(super) departed: Vec<DepartedHost>,
-    pub(super) drains: Option<Kept>,
+    pub(super) drains: Option<StoredDrains>,
     pub(super) local_claims: StoredClaims,
     pub(super) homes: StoredHomes,
 }
@@ -39,8 +39,8 @@ pub(super) fn lock_user_directories(
 ) -> anyhow::Result<(Config, Vec<File>)> {
     let (locked, locks) = config.user_directories.lock();
     if locked != config.user_directories {
-        let resolved = flags.resolve_in(Purpose::Agent, &locked);
-        config = resolved.map_err(|errors| config::unusable(&errors))?;
+        let resolved = flags.resolve_in(ResolvePurpose::Agent, &locked);
+        config = resolved.map_err(|errors| config::invalid_config_error(&errors))?;
     }
     if let Some(path) = &locked.state {
         info!(
@@ -94,9 +94,14 @@ impl Agent {
         let (directory, shutdown) = (stored.directory.clone(), self.shutdown.clone());
         sys::task::spawn_tracked(
             &self.tasks,
-            containers_file::keep(directory, containers, self.host_tx.subscribe(), shutdown),
+            containers_file::save_on_change(
+                directory,
+                containers,
+                self.host_tx.subscribe(),
+                shutdown,
+            ),
         );
-        self.spawn(stored.directory.clone().retry());
+        self.spawn(stored.directory.clone().retry_failed_writes());
         stored
     }
 }

@@ -85,7 +85,7 @@ async fn notify_watchdog(commands_tx: mpsc::Sender<WriterCommand>) -> io::Result
         interval.tick().await;
         let (alive_tx, alive_rx) = oneshot::channel();
         if commands_tx
-            .send(WriterCommand::Answer(alive_tx))
+            .send(WriterCommand::Ping(alive_tx))
             .await
             .is_err()
             || alive_rx.await.is_err()

@@ -22,8 +22,8 @@ impl Agent {
         };
         self.spawn(recorder.run(own.clone()));
         let answering = own.clone();
-        let answer = self.answerer(async move |question| answering.answer(question).await);
-        responder.start(answer);
+        let answer = self.blocking_handler(async move |question| answering.respond(question).await);
+        responder.add_handler(answer);
         let gossip = Some(gossip.clone());
         ClusterTraffic { own, gossip }
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use catalog::LocalHost;
 use memberlist::{
-    AppConnection, Config, Delegate, Entrances, Event, Handle, SharedPort, StartError,
+    AppChannels, AppConnection, Config, Delegate, Event, Handle, SharedPort, StartError,
 };
 use net::host_key::derive_key;
 use routes::View;
@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 use super::Agent;
 
 /// Capacity of the queue of incoming tunnel connections for the proxy worker.
-const WAITING_MAX: usize = 1024;
+const PENDING_TUNNELS_MAX: usize = 1024;
 
 impl Agent {
     pub(super) async fn start_member(
@@ -28,10 +28,10 @@ impl Agent {
         let (port, inherited) = drivers::worker::GossipPort::reclaim(config.bind).await;
         #[cfg(not(target_os = "linux"))]
         let inherited = None;
-        let (tls_tx, tls_rx) = mpsc::channel(WAITING_MAX);
+        let (tls_tx, tls_rx) = mpsc::channel(PENDING_TUNNELS_MAX);
         // Tunnels and agent-to-agent connections authenticate with a gossip key, so they need a
         // keyring.
-        let entrances = config.keyring.is_some().then_some(Entrances {
+        let entrances = config.keyring.is_some().then_some(AppChannels {
             tls_tx,
             connections_tx,
         });

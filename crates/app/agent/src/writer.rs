@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use catalog::Change;
 use cluster_state::{
-    data_homes::HomeKeeper,
+    data_homes::HomeManager,
     departures::Departures,
-    drains::drains_file::{self, Kept, Written},
+    drains::drains_file::{self, StoredDrains, WriteStatus},
     replica::Replica,
     route_ack::RoutedState,
-    state_machine::{Core, Counters, MemberChange},
+    state_machine::{ClusterMachine, Counters, MemberChange},
     writer::{
-        self, DrainRequest, HoldRequest, HostDrainRequest, Inputs, Outputs, Registry,
+        self, CatalogWriter, DrainRequest, HoldRequest, HostDrainRequest, Inputs, Outputs,
         RoutingRequest, WriterCommand, claims_file,
     },
 };
@@ -32,18 +32,18 @@ type WriterOutputs = (
 );
 
 /// Channels to the running writer.
-pub(super) struct Writer {
+pub(super) struct WriterHandle {
     pub(super) commands_tx: mpsc::Sender<WriterCommand>,
     pub(super) drain_tx: mpsc::Sender<DrainRequest>,
     pub(super) host_drain_tx: mpsc::Sender<HostDrainRequest>,
     pub(super) hold_tx: mpsc::Sender<HoldRequest>,
     pub(super) routing_tx: mpsc::Sender<RoutingRequest>,
-    pub(super) drains_written_rx: watch::Receiver<Written>,
+    pub(super) drains_written_rx: watch::Receiver<WriteStatus>,
     /// Receives the routes that the data plane has applied.
     pub(super) routed_tx: watch::Sender<RoutedState>,
     pub(super) counters: Arc<Counters>,
     pub(super) departures: Departures,
-    pub(super) homes: HomeKeeper,
+    pub(super) homes: HomeManager,
 }
 
 impl Agent {
@@ -55,25 +55,25 @@ impl Agent {
         local_rx: mpsc::Receiver<LocalUpdate>,
         stored: &StoredState,
         (view_tx, changes, members): WriterOutputs,
-    ) -> Writer {
+    ) -> WriterHandle {
         let (commands_tx, commands_rx) = mpsc::channel(16);
         let (drain_tx, drain_rx) = mpsc::channel(64);
         let (host_drain_tx, host_drain_rx) = mpsc::channel(16);
         let (hold_tx, hold_rx) = mpsc::channel(16);
         let (routing_tx, routing_rx) = mpsc::channel(64);
         let (routed_tx, routed_rx) = watch::channel(RoutedState::default());
-        let (kept_tx, kept_rx) = watch::channel(Kept::default());
-        let (written_tx, drains_written_rx) = watch::channel(Written::default());
+        let (kept_tx, kept_rx) = watch::channel(StoredDrains::default());
+        let (written_tx, drains_written_rx) = watch::channel(WriteStatus::default());
         let (directory, shutdown) = (stored.directory.clone(), self.shutdown.clone());
         sys::task::spawn_tracked(
             &self.tasks,
-            drains_file::keep(directory, kept_rx, written_tx, shutdown),
+            drains_file::persist_changes(directory, kept_rx, written_tx, shutdown),
         );
         let (claims_tx, claims_rx) = watch::channel(stored.local_claims.clone());
         let (directory, shutdown) = (stored.directory.clone(), self.shutdown.clone());
         sys::task::spawn_tracked(
             &self.tasks,
-            claims_file::keep(directory, claims_rx, shutdown),
+            claims_file::persist_changes(directory, claims_rx, shutdown),
         );
         let counters = Arc::new(Counters::default());
         let (name, cluster) = (&self.config.node_name, &self.config.cluster_name);
@@ -84,7 +84,7 @@ impl Agent {
             .with_uptime(writer::suspend::boot_time(), writer::now())
             .with_local_claims(stored.local_claims.clone());
         replica.set_locality(name, Some(self.config.locality.clone()));
-        let mut core = Core::new(replica, counters.clone(), rand::random());
+        let mut core = ClusterMachine::new(replica, counters.clone(), rand::random());
         if stored.members.had_peers() {
             core.await_peers(writer::now());
         }
@@ -100,11 +100,17 @@ impl Agent {
             view_tx,
             changes,
             members,
-            kept_tx,
+            stored_drains_tx: kept_tx,
             claims_tx,
         };
-        let deriver = RouteDeriver::of_host_at(self.chosen_address);
-        let registry = Registry::new(core, gossip.handle, gossip.awake, deriver, outputs);
+        let deriver = RouteDeriver::for_host_at(self.chosen_address);
+        let registry = CatalogWriter::new(
+            core,
+            gossip.handle,
+            gossip.suspend_detector,
+            deriver,
+            outputs,
+        );
 
         // Not tracked: the task ends after the leave messages, when the last sender of commands is dropped.
         sys::task::spawn(registry.run(Inputs {
@@ -118,7 +124,7 @@ impl Agent {
             routed_rx,
             host_rx: self.host_tx.subscribe(),
         }));
-        Writer {
+        WriterHandle {
             commands_tx,
             drain_tx,
             host_drain_tx,
@@ -137,8 +143,8 @@ impl Agent {
         views_rx: watch::Receiver<Arc<View>>,
         gossip: &Gossip,
         stored: &StoredState,
-    ) -> HomeKeeper {
-        let keeper = HomeKeeper::new(
+    ) -> HomeManager {
+        let keeper = HomeManager::new(
             gossip.handle.clone(),
             views_rx,
             self.host_tx.clone(),
@@ -146,14 +152,16 @@ impl Agent {
             stored.homes.clone(),
         );
         let answering = keeper.clone();
-        let answer = move |question| Some(answering.answer(&question));
-        gossip.responder.start(answer);
+        let answer = move |question| Some(answering.respond(&question));
+        gossip.responder.add_handler(answer);
         sys::task::spawn_tracked(
             &self.tasks,
-            keeper.clone().keep(rand::random(), self.shutdown.clone()),
+            keeper
+                .clone()
+                .run_sync(rand::random(), self.shutdown.clone()),
         );
         self.finish_copy_test(
-            gossip.namesake.clone(),
+            gossip.clone_check.clone(),
             gossip.handle.clone(),
             keeper.clone(),
             stored,
@@ -163,8 +171,8 @@ impl Agent {
 
     fn start_departures(&self, departures: &Departures, gossip: &Gossip, stored: &StoredState) {
         let answering = departures.clone();
-        let answer = move |question| answering.answer(question);
-        gossip.responder.start(answer);
+        let answer = move |question| answering.respond(question);
+        gossip.responder.add_handler(answer);
         let trust_rx = gossip.keys.as_ref().map(|keys| keys.subscribe());
         let is_expelled = move |name: &str| {
             trust_rx
@@ -178,7 +186,9 @@ impl Agent {
         let (directory, shutdown) = (stored.directory.clone(), self.shutdown.clone());
         sys::task::spawn_tracked(
             &self.tasks,
-            departures.clone().keep(directory, rand::random(), shutdown),
+            departures
+                .clone()
+                .run_sync(directory, rand::random(), shutdown),
         );
     }
 }

@@ -61,7 +61,7 @@ impl Eq for Tokens {}
 
 impl Tokens {
     /// A single token; `None` if the format is invalid.
-    pub fn one(text: &str) -> Option<Self> {
+    pub fn single(text: &str) -> Option<Self> {
         is_token(text).then(|| Self(vec![Zeroizing::new(text.to_owned())]))
     }
 
@@ -123,7 +123,7 @@ fn read(path: &Path, read: io::Result<Zeroizing<String>>) -> Result<Tokens, Toke
 
 /// Updates `tokens` from the file until `shutdown`. Before the first successful read there are no tokens, so no token
 /// is accepted.
-pub async fn follow(
+pub async fn watch_token_file(
     path: PathBuf,
     tokens_tx: watch::Sender<Arc<Tokens>>,
     shutdown: CancellationToken,
@@ -194,7 +194,7 @@ mod tests {
                 "{error}"
             );
         }
-        let debug = format!("{:?}", TokenSource::Given(Tokens::one(ONE).unwrap()));
+        let debug = format!("{:?}", TokenSource::Given(Tokens::single(ONE).unwrap()));
         assert!(!debug.contains("0123"), "{debug}");
     }
 
@@ -204,7 +204,7 @@ mod tests {
         let path = directory.path().join("tokens");
         let (tokens_tx, mut tokens_rx) = watch::channel(Arc::new(Tokens::default()));
         let shutdown = CancellationToken::new();
-        let task = tokio::spawn(follow(path.clone(), tokens_tx, shutdown.clone()));
+        let task = tokio::spawn(watch_token_file(path.clone(), tokens_tx, shutdown.clone()));
         let write = |text: &str| std::fs::write(&path, text).unwrap();
         write(ONE);
         let accepts =

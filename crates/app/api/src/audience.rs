@@ -8,7 +8,7 @@ use health::{CheckEvidence, CheckStatus};
 use problem::Problem;
 
 /// Placeholder for redacted text.
-pub(crate) const HIDDEN: &str = "(hidden without the API token)";
+pub(crate) const REDACTED: &str = "(hidden without the API token)";
 
 /// The kind of API client, which determines whether a response is redacted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub(crate) enum Audience {
 
 impl Audience {
     /// Returns a check as this audience may see it.
-    pub(crate) fn check(self, check: &CheckStatus) -> CheckStatus {
+    pub(crate) fn redact_check(self, check: &CheckStatus) -> CheckStatus {
         if self == Self::Operator {
             return check.clone();
         }
@@ -29,7 +29,7 @@ impl Audience {
         CheckStatus {
             service: check.service.clone(),
             kind: check.kind.clone(),
-            args: if check.args.is_empty() { "" } else { HIDDEN }.to_owned(),
+            args: if check.args.is_empty() { "" } else { REDACTED }.to_owned(),
             notices: Vec::new(),
             interval_ms: check.interval_ms,
             timeout_ms: check.timeout_ms,
@@ -51,7 +51,7 @@ impl Audience {
     }
 
     /// Returns a problem as this audience may see it.
-    pub(crate) fn problem(self, problem: Problem) -> Problem {
+    pub(crate) fn redact_problem(self, problem: Problem) -> Problem {
         let (Self::Anonymous, Some(headline)) = (self, &problem.headline) else {
             return problem;
         };

@@ -15,11 +15,11 @@ pub fn age(then: &str, now: &str) -> String {
         return "-".to_owned();
     }
     let seconds = now.duration_since(then).as_secs().max(0);
-    span(Duration::from_secs(seconds.unsigned_abs()))
+    format_duration(Duration::from_secs(seconds.unsigned_abs()))
 }
 
 /// Formats a duration in its largest unit, rounded down.
-pub fn span(duration: Duration) -> String {
+pub fn format_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     match seconds {
         0..120 => format!("{seconds} s"),
@@ -30,10 +30,10 @@ pub fn span(duration: Duration) -> String {
 }
 
 /// Formats milliseconds.
-pub fn millis(millis: f64) -> String {
+pub fn format_millis(millis: f64) -> String {
     if millis < 10_000.0 {
         format!("{millis:.0} ms")
     } else {
-        span(Duration::from_secs_f64((millis / 1000.0).min(1e15)))
+        format_duration(Duration::from_secs_f64((millis / 1000.0).min(1e15)))
     }
 }

@@ -13,7 +13,7 @@ use std::{
     time::Instant,
 };
 
-use catalog::{HostRecords, LocalHost, Port, Service, Snapshot, State};
+use catalog::{CatalogState, HostRecords, LocalHost, Port, Service, Snapshot};
 use net::http_client::url_address;
 
 /// Identifies a port of a service across hosts: service name, protocol, real port and service port.
@@ -21,7 +21,7 @@ type PortKey<'a> = (&'a str, &'a str, u16, u16);
 
 /// Returns a copy of the snapshot in which static entries under the host's own names have loopback
 /// addresses.
-pub(crate) fn of(snapshot: &Snapshot, host: &LocalHost) -> Snapshot {
+pub(crate) fn for_local_client(snapshot: &Snapshot, host: &LocalHost) -> Snapshot {
     let mut local = snapshot.clone();
     let loopback = loopback_addresses(snapshot, host);
     if loopback.is_empty() {
@@ -36,7 +36,7 @@ pub(crate) fn of(snapshot: &Snapshot, host: &LocalHost) -> Snapshot {
         if replaced.iter().all(Option::is_none) {
             continue;
         }
-        let mut state = State::new(&snapshot.hostname, &snapshot.cluster_name);
+        let mut state = CatalogState::new(&snapshot.hostname, &snapshot.cluster_name);
         for (record, replaced) in records.services().zip(replaced) {
             let record = replaced.map_or_else(|| record.clone(), Arc::new);
             state.add_mirrored(record, Instant::now());
@@ -58,7 +58,7 @@ pub(crate) fn is_local_url(url: &str, host: &LocalHost) -> bool {
     };
     let name = address.host.to_ascii_lowercase();
     match name.parse::<IpAddr>() {
-        Ok(ip) => ip.is_loopback() || host.is_own(ip),
+        Ok(ip) => ip.is_loopback() || host.is_own_address(ip),
         Err(_) => name.is_empty() || name == "localhost" || host.own_names.contains(&name),
     }
 }
@@ -75,7 +75,7 @@ fn loopback_addresses<'a>(
     };
     let local_address = |port: &Port| {
         let announced = SocketAddr::new(Service::address_of(port)?, port.port);
-        Some(host.way_to(port.protocol()?, announced).ip()).filter(is_of_own_name)
+        Some(host.local_address_for(port.protocol()?, announced).ip()).filter(is_of_own_name)
     };
     let own = snapshot.hosts.get(&snapshot.hostname).into_iter();
     let own = own.flat_map(|records| records.services());
@@ -138,7 +138,7 @@ mod tests {
 
     /// Returns the address of each instance, as a program on the host `a` gets it.
     fn addresses(own_ip: &str, own_status: u8) -> Vec<String> {
-        let mut state = State::new("a", "lab");
+        let mut state = CatalogState::new("a", "lab");
         for record in [
             record("a", own_ip, own_status, "host"),
             record("b", "10.0.0.2", ALIVE, "host"),
@@ -154,7 +154,7 @@ mod tests {
             loopback_ports: [((Protocol::Tcp, 6379), loopback)].into(),
             ..LocalHost::default()
         };
-        let local = of(state.snapshot(), &host);
+        let local = for_local_client(state.snapshot(), &host);
         Vec::from_iter(
             local
                 .services()

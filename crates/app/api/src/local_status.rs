@@ -69,27 +69,29 @@ impl LocalStatus {
     /// Current problems, failures first.
     pub(crate) fn problems_for(&self, audience: Audience) -> Vec<problem::Problem> {
         let problems = (self.problems)().into_iter();
-        problems.map(|problem| audience.problem(problem)).collect()
+        problems
+            .map(|problem| audience.redact_problem(problem))
+            .collect()
     }
 
     /// Returns the health check of a local instance, redacted for `audience`.
     pub(crate) fn check(&self, id: &str, audience: Audience) -> Option<CheckStatus> {
-        Some(audience.check(self.checks_rx.borrow().by_instance.get(id)?))
+        Some(audience.redact_check(self.checks_rx.borrow().by_instance.get(id)?))
     }
 
     /// Builds the `/api/v2/local` response, redacted for `audience`.
-    pub(crate) fn document(&self, audience: Audience) -> Local {
+    pub(crate) fn to_response(&self, audience: Audience) -> Local {
         let (planes, sources) = (&self.planes, self.sources());
         let mut checks = BTreeMap::new();
         for (id, check) in &self.checks_rx.borrow().by_instance {
-            checks.insert(id.clone(), audience.check(check));
+            checks.insert(id.clone(), audience.redact_check(check));
         }
         Local {
             concealed: audience == Audience::Anonymous,
             problems: self.problems_for(audience),
             sources,
             remarks: match audience {
-                Audience::Operator => self.sources_rx.borrow().remarks(),
+                Audience::Operator => self.sources_rx.borrow().diagnostics(),
                 // The diagnostics repeat the sources' problems as plain text, which cannot be
                 // redacted.
                 Audience::Anonymous => Vec::new(),

@@ -117,7 +117,7 @@ impl Samples<'_> {
 const UDP: &str = ",protocol=\"udp\"";
 
 /// Escapes a label value.
-fn label(value: &str) -> String {
+fn escape_label(value: &str) -> String {
     value
         .replace('\\', "\\\\")
         .replace('"', "\\\"")
@@ -143,7 +143,7 @@ impl Metrics {
         self.process(&mut text);
         self.catalog(&mut text);
         self.registry(&mut text);
-        self.steps(&mut text);
+        self.writer_steps(&mut text);
         self.gossip(&mut text);
         plane::render(&self.status.proxy(), &mut text);
         self.calls(&mut text);
@@ -179,7 +179,7 @@ impl Metrics {
         outages::render(&view, text);
     }
 
-    fn steps(&self, text: &mut MetricsText) {
+    fn writer_steps(&self, text: &mut MetricsText) {
         let timings = &self.counters.timings;
         let steps = [
             ("message", &timings.message),
@@ -202,7 +202,7 @@ impl Metrics {
         let sources = self.status.sources_rx.borrow().clone();
         let rows = Vec::from_iter(sources.sources.iter().map(|(source, status)| {
             let labels = format!("source=\"{}\"", source.as_str());
-            (labels, (status, sources.remarked(*source)))
+            (labels, (status, sources.subjects_with_diagnostics(*source)))
         }));
         text.help("Whether the agent can read a source of services.")
             .gauge("sidecar_source_up")
@@ -220,7 +220,7 @@ impl Metrics {
                     later events.";
         let mut events = text.help(help).counter("sidecar_listener_events_total");
         for (listener, view) in &*self.status.listeners_rx.borrow() {
-            let listener = label(listener);
+            let listener = escape_label(listener);
             for (result, count) in [
                 ("delivered", view.delivered),
                 ("failed", view.failed),

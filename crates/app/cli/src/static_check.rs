@@ -10,8 +10,8 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use api::http::routes_document;
-use catalog::{Author, Now, Port, Protocol, Service, State, Status, json::encode_service};
+use api::http::routes_response;
+use catalog::{Author, CatalogState, Now, Port, Protocol, Service, Status, json::encode_service};
 use config::{Config, advertise::advertise_address, checks::health_config};
 use discovery::{
     Instance,
@@ -58,7 +58,7 @@ pub async fn check(config: &Config, file: PathBuf) -> anyhow::Result<Result<Prev
         wall: SystemTime::now().into(),
         monotonic: Instant::now(),
     };
-    let mut state = State::new(&config.node_name, &config.cluster_name);
+    let mut state = CatalogState::new(&config.node_name, &config.cluster_name);
     let mut preview = Preview {
         path: source.path.clone(),
         services: Vec::new(),
@@ -74,7 +74,7 @@ pub async fn check(config: &Config, file: PathBuf) -> anyhow::Result<Result<Prev
     for mut instance in instances {
         names.apply(&mut instance);
         let remarks = &mut preview.remarks;
-        remarks.extend(unrouted(&instance.service, free));
+        remarks.extend(unrouted_warning(&instance.service, free));
         let check = health::preview(&health, &instance);
         let name = &instance.service.name;
         let notices = check.notices.iter();
@@ -88,7 +88,7 @@ pub async fn check(config: &Config, file: PathBuf) -> anyhow::Result<Result<Prev
         state.apply(service.clone(), Author::Own, now)?;
         preview.services.push((service, check));
     }
-    preview.routes = Routes::of(state.snapshot());
+    preview.routes = Routes::from_snapshot(state.snapshot());
     Ok(Ok(preview))
 }
 
@@ -102,7 +102,7 @@ fn free_service_port(instances: &[Instance]) -> u16 {
 }
 
 /// Returns the warning for a service without a ServicePort; `free` is a port to suggest.
-fn unrouted(service: &Service, free: u16) -> Option<String> {
+fn unrouted_warning(service: &Service, free: u16) -> Option<String> {
     let tcp = |port: &&Port| port.protocol() == Some(Protocol::Tcp);
     let mut ports = service.port_list().iter().filter(tcp);
     if ports.clone().any(|port| port.service_port != 0) {
@@ -142,7 +142,7 @@ pub fn json(outcome: &Result<Preview, StaticError>) -> Result<String, serde_json
                 "valid": true,
                 "file": preview.path.display().to_string(),
                 "services": services.collect::<Result<Vec<_>, serde_json::Error>>()?,
-                "routing": routes_document::document(&preview.routes),
+                "routing": routes_response::build(&preview.routes),
                 "remarks": preview.remarks,
             })
         }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use net::{
-    advertise::{Advertised, Rule, SeedRoute, choose, equally_good},
+    advertise::{AdvertisedAddress, SeedRoute, SelectionRule, best_candidates, choose},
     interfaces::{interfaces, source_towards},
     resolver::Resolver,
 };
@@ -24,7 +24,7 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct AddressSelector {
     /// Address from the settings; `None` to choose one.
-    pub configured: Option<Advertised>,
+    pub configured: Option<AdvertisedAddress>,
     seeds: Vec<Seed>,
     /// Addresses of the seeds, and the time of their lookup.
     resolved: Vec<IpAddr>,
@@ -39,13 +39,13 @@ impl AddressSelector {
     pub fn new(config: &Config, resolver: Resolver) -> Self {
         let bound = config.gossip_bind.ip();
         let bound = Some(bound).filter(|ip| !ip.is_unspecified());
-        let by = |rule| move |ip| Advertised { ip, rule };
-        let configured = config.advertise_ip.map(by(Rule::Configured));
+        let by = |rule| move |ip| AdvertisedAddress { ip, rule };
+        let configured = config.advertise_ip.map(by(SelectionRule::Configured));
         let mut exclude = config.exclude_ips.clone();
         // The bind address of services is the same on every host.
         exclude.push(config.bind_ip);
         Self {
-            configured: configured.or_else(|| bound.map(by(Rule::Bound))),
+            configured: configured.or_else(|| bound.map(by(SelectionRule::Bound))),
             seeds: config.seeds.clone(),
             resolved: Vec::new(),
             resolved_at: None,
@@ -56,16 +56,16 @@ impl AddressSelector {
     }
 
     /// Returns the best address now; keeps `current` unless another one is better.
-    pub async fn choose(&mut self, current: Option<IpAddr>) -> Advertised {
+    pub async fn choose(&mut self, current: Option<IpAddr>) -> AdvertisedAddress {
         if let Some(configured) = self.configured {
             return configured;
         }
         self.resolve().await;
         let seeds = self.resolved.iter().copied();
         self.best_address(seeds, current)
-            .unwrap_or_else(|| Advertised {
+            .unwrap_or_else(|| AdvertisedAddress {
                 ip: Ipv4Addr::LOCALHOST.into(),
-                rule: Rule::Nothing,
+                rule: SelectionRule::Nothing,
             })
     }
 
@@ -73,7 +73,7 @@ impl AddressSelector {
         &self,
         seeds: impl Iterator<Item = IpAddr>,
         current: Option<IpAddr>,
-    ) -> Option<Advertised> {
+    ) -> Option<AdvertisedAddress> {
         let fits = |ip: &IpAddr| ip.is_ipv4() || !self.is_v4_only;
         let routes = seeds.filter(fits).map(|seed| SeedRoute {
             seed,
@@ -128,16 +128,16 @@ pub fn advertise_address(config: &Config) -> Result<IpAddr, Problem> {
 
 /// Returns the other addresses of this host that are as suitable as `chosen`; none if the settings have decided.
 pub fn other_addresses(config: &Config, chosen: IpAddr) -> Vec<IpAddr> {
-    if !advertised(config).is_ok_and(|address| address.rule == Rule::Interface) {
+    if !advertised(config).is_ok_and(|address| address.rule == SelectionRule::Interface) {
         return Vec::new();
     }
     let exclude = AddressSelector::new(config, Resolver::default()).exclude;
-    let mut others = equally_good(&interfaces(), &exclude);
+    let mut others = best_candidates(&interfaces(), &exclude);
     others.retain(|ip| *ip != chosen);
     others
 }
 
-fn advertised(config: &Config) -> Result<Advertised, Problem> {
+fn advertised(config: &Config) -> Result<AdvertisedAddress, Problem> {
     let selector = AddressSelector::new(config, Resolver::default());
     let seeds = config.seeds.iter();
     let seeds = seeds.filter_map(|seed| seed.host.parse().ok());

@@ -15,24 +15,24 @@ const LINE_ENDS: [char; 2] = ['\n', '\r'];
 pub(super) struct Entry {
     /// The entry's line numbers, counted from 1.
     pub(super) lines: RangeInclusive<usize>,
-    pub(super) content: Content,
+    pub(super) content: EntryContent,
 }
 
 /// The content of an entry. Does not implement `Debug`: even a name may be a secret that was pasted
 /// without its variable.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) enum Content {
+pub(super) enum EntryContent {
     Comment,
     /// A line without `=`.
     Text,
-    /// A `name=value` line. systemd ignores it unless [`is_name`] accepts the name.
+    /// A `name=value` line. systemd ignores it unless [`is_variable_name`] accepts the name.
     Assignment {
         name: String,
         value: String,
     },
 }
 
-pub(super) fn is_name(text: &str) -> bool {
+pub(super) fn is_variable_name(text: &str) -> bool {
     let is_part = |char: char| char.is_ascii_alphanumeric() || char == '_';
     text.starts_with(|char: char| !char.is_ascii_digit()) && text.chars().all(is_part)
 }
@@ -77,26 +77,26 @@ impl Scanner<'_> {
         self.chars.next_if(|char| !LINE_ENDS.contains(char))
     }
 
-    fn comment(&mut self) -> Content {
+    fn comment(&mut self) -> EntryContent {
         while let Some(char) = self.next_in_line() {
             if char == '\\' {
                 self.next();
             }
         }
-        Content::Comment
+        EntryContent::Comment
     }
 
-    fn assignment(&mut self) -> Content {
+    fn assignment(&mut self) -> EntryContent {
         let mut name = String::new();
         while let Some(char) = self.next_in_line() {
             if char == '=' && !name.is_empty() {
                 let name = name.trim_end_matches(BLANKS).to_owned();
                 let value = self.value();
-                return Content::Assignment { name, value };
+                return EntryContent::Assignment { name, value };
             }
             name.push(char);
         }
-        Content::Text
+        EntryContent::Text
     }
 
     fn value(&mut self) -> String {
@@ -151,7 +151,7 @@ mod tests {
     fn assignments(text: &str) -> Vec<String> {
         let entries = parse(text).into_iter();
         let assignments = entries.filter_map(|entry| match entry.content {
-            Content::Assignment { name, value } if is_name(&name) => {
+            EntryContent::Assignment { name, value } if is_variable_name(&name) => {
                 Some(format!("{:?} {name}={value}", entry.lines))
             }
             _ => None,

@@ -7,7 +7,7 @@ use keys::store::join_line_file;
 use sys::text::invisible::is_invisible;
 
 use super::{
-    Config, ConfigError, Flags, PREFIX, Purpose, UserDirectories,
+    Config, ConfigError, Flags, PREFIX, ResolvePurpose, UserDirectories,
     row::Argument,
     stored_line::ReadLine,
     variables::{COMMAND_ADDRESS, VARIABLES, is_setting},
@@ -72,7 +72,7 @@ impl AgentFlags {
     /// # Errors
     /// Returns all errors at once.
     pub fn resolve(&self) -> Result<Config, Vec<ConfigError>> {
-        self.resolve_for(Purpose::Agent)
+        self.resolve_for(ResolvePurpose::Agent)
     }
 
     /// Whether these flags or the environment of this process have a setting for an agent.
@@ -87,11 +87,11 @@ impl AgentFlags {
     }
 
     /// Like [`Self::resolve`], but validates the settings for the given `purpose`.
-    pub fn resolve_for(&self, purpose: Purpose) -> Result<Config, Vec<ConfigError>> {
+    pub fn resolve_for(&self, purpose: ResolvePurpose) -> Result<Config, Vec<ConfigError>> {
         let environment = environment();
         let plain = || {
             Config::resolve_for(
-                Purpose::Keyless,
+                ResolvePurpose::Keyless,
                 &self.settings.0,
                 &environment,
                 &sys::hostname(),
@@ -109,7 +109,7 @@ impl AgentFlags {
     /// that it started with.
     pub fn resolve_in(
         &self,
-        purpose: Purpose,
+        purpose: ResolvePurpose,
         directories: &UserDirectories,
     ) -> Result<Config, Vec<ConfigError>> {
         self.resolve_with_line(purpose, directories, &join_line_file::read)
@@ -119,7 +119,7 @@ impl AgentFlags {
     /// disk.
     pub fn resolve_with_line(
         &self,
-        purpose: Purpose,
+        purpose: ResolvePurpose,
         directories: &UserDirectories,
         read_line: ReadLine<'_>,
     ) -> Result<Config, Vec<ConfigError>> {
@@ -139,13 +139,13 @@ impl AgentFlags {
 }
 
 /// Returns the environment variables of this process. U+FFFD stands for bytes that are not UTF-8, so that
-/// [`ConfigError::of_odd_character`] finds them.
+/// [`ConfigError::for_invalid_character`] finds them.
 ///
 /// Container engines and systemd pass the values of environment files with their quotes, so these are removed, as are
 /// invisible characters at the edges.
 pub fn environment() -> BTreeMap<String, String> {
     let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
-    normalised(
+    normalise_values(
         std::env::vars_os()
             .map(|(name, value)| (text(name), text(value)))
             .collect(),
@@ -153,7 +153,7 @@ pub fn environment() -> BTreeMap<String, String> {
 }
 
 /// Removes surrounding quotes and invisible characters from the values, as [`environment`] does.
-pub(super) fn normalised(variables: BTreeMap<String, String>) -> BTreeMap<String, String> {
+pub(super) fn normalise_values(variables: BTreeMap<String, String>) -> BTreeMap<String, String> {
     let commands = VARIABLES.iter().filter(|variable| variable.is_command);
     let commands = Vec::from_iter(commands.flat_map(|row| [Some(row.name), row.companion]));
     let variables = variables.into_iter().map(|(name, value)| {

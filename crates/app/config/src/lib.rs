@@ -34,7 +34,7 @@ use std::{
 };
 
 use catalog::Locality;
-use cluster_state::join::seeds::LineSource;
+use cluster_state::join::seeds::JoinLineSource;
 pub use cluster_state::join::seeds::Seed;
 use discovery::{
     docker::{EngineEndpoint, Naming},
@@ -45,7 +45,7 @@ use keys::{
     token::{JoinToken, SEED_PORT},
 };
 use net::http_client::without_credentials;
-pub use print::unusable;
+pub use print::invalid_config_error;
 use serde::Serialize;
 pub use sys::log::log_format::LogFormat;
 use sys::text::{invisible, suggest::Vocabulary};
@@ -100,7 +100,7 @@ pub struct Config {
     /// `SIDECAR_BIND_IP`.
     pub bind_ip: IpAddr,
     /// `SIDECAR_PROXY`.
-    pub proxy: drivers::kinds::Kind,
+    pub proxy: drivers::kinds::DataPlaneKind,
     /// `SIDECAR_CGROUP`; `None` for the root cgroup.
     pub control_group: Option<PathBuf>,
     /// `SIDECAR_PROXY_THREADS`; `None` for one per processor.
@@ -110,7 +110,7 @@ pub struct Config {
     /// `SIDECAR_PROXY_ACCESS_LOG`.
     pub proxy_access_log: Option<PathBuf>,
     /// `SIDECAR_PRIVATE_CLIENTS`.
-    pub private_clients: Vec<proxy::client_acl::NamedClient>,
+    pub private_clients: Vec<proxy::client_acl::AllowedClient>,
     /// `HAPROXY_CONFIG_FILE` and related variables.
     pub haproxy: drivers::haproxy::HaproxyConfig,
     /// `ENVOY_USE_GRPC_API` and related variables.
@@ -216,7 +216,7 @@ impl ConfigError {
 
     /// Returns an error if the value contains an invisible character or U+FFFD, which stands for
     /// bytes that are not UTF-8. The error omits the value, which may be a secret.
-    pub fn of_odd_character(name: &str, value: &str) -> Option<Self> {
+    pub fn for_invalid_character(name: &str, value: &str) -> Option<Self> {
         let replaced = value.chars().position(|char| char == '\u{fffd}');
         let problem = match replaced {
             Some(index) => format!("character {} is not UTF-8", index + 1),
@@ -229,7 +229,7 @@ impl ConfigError {
 
 /// What a configuration is resolved for, which determines whether a gossip key is required.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Purpose {
+pub enum ResolvePurpose {
     /// To start an agent.
     Agent,
     /// For a command that does not have the gossip key, or is about to generate it.
@@ -252,13 +252,13 @@ impl Config {
     }
 
     /// Returns the source of the join line, if there is one.
-    pub fn line_source(&self) -> Option<LineSource> {
+    pub fn line_source(&self) -> Option<JoinLineSource> {
         match (
             &self.gossip_security.keys,
             &self.setting(JOIN.name())?.origin,
         ) {
-            (GossipKeys::Token(_), ValueOrigin::StoredLine(_)) => Some(LineSource::Stored),
-            (GossipKeys::Token(_), _) => Some(LineSource::Setting),
+            (GossipKeys::Token(_), ValueOrigin::StoredLine(_)) => Some(JoinLineSource::Stored),
+            (GossipKeys::Token(_), _) => Some(JoinLineSource::Setting),
             _ => None,
         }
     }
@@ -274,12 +274,12 @@ impl Config {
         environment: &BTreeMap<String, String>,
         hostname: &str,
     ) -> Result<Self, Vec<ConfigError>> {
-        Self::resolve_for(Purpose::Agent, flags, environment, hostname)
+        Self::resolve_for(ResolvePurpose::Agent, flags, environment, hostname)
     }
 
     /// Like [`Self::resolve`], but validates the settings for the given `purpose`.
     pub fn resolve_for(
-        purpose: Purpose,
+        purpose: ResolvePurpose,
         flags: &Flags,
         environment: &BTreeMap<String, String>,
         hostname: &str,
@@ -336,14 +336,14 @@ impl Config {
             log_level: reader.get(&LOGGING_LEVEL),
             log_format: reader.get(&LOGGING_FORMAT),
             settings: Vec::new(),
-            warnings: warnings(environment),
+            warnings: unknown_variable_warnings(environment),
             has_misnamed_key: environment
                 .iter()
                 .any(|(name, value)| service::is_key_for_unknown_name(name, value)),
             has_stored_line: false,
             user_directories: UserDirectories::default(),
         };
-        if purpose == Purpose::Agent && config.gossip_security.is_private {
+        if purpose == ResolvePurpose::Agent && config.gossip_security.is_private {
             reader.require_key();
         }
         if reader.errors.is_empty() {
@@ -361,7 +361,9 @@ impl Config {
                     self.seeds.push(seed);
                 }
             }
-            if let Some(name) = reader.imply(&CLUSTER_NAME, &token.cluster_name, JOIN.name()) {
+            if let Some(name) =
+                reader.set_implied_default(&CLUSTER_NAME, &token.cluster_name, JOIN.name())
+            {
                 self.cluster_name = name;
             }
         }
@@ -382,16 +384,16 @@ impl Config {
     /// several agents on one host.
     pub fn unreachable_address(&self) -> Option<ConfigError> {
         let advertised = self.advertise_ip.filter(IpAddr::is_loopback)?.to_string();
-        let error = ConfigError::new(ADVERTISE_IP.name(), &advertised, parse::ADVERTISED);
+        let error = ConfigError::new(ADVERTISE_IP.name(), &advertised, parse::ADVERTISE_IP_FORMAT);
         (!self.gossip_bind.ip().is_loopback()).then_some(error)
     }
 
     /// Returns a warning about the settings for HAProxy, if another data plane is in use.
     fn unused_haproxy_settings(&self) -> Option<String> {
-        let mut names = Vec::from_iter(self.changed().map(|setting| setting.name));
+        let mut names = Vec::from_iter(self.non_default_settings().map(|setting| setting.name));
         names.retain(|name| name.starts_with("HAPROXY_") && *name != HAPROXY_DISABLE.name());
         let names = names.join(", ");
-        (self.proxy != drivers::kinds::Kind::Haproxy && !names.is_empty()).then(|| {
+        (self.proxy != drivers::kinds::DataPlaneKind::Haproxy && !names.is_empty()).then(|| {
             format!("without SIDECAR_PROXY=haproxy, these settings have no effect: {names}")
         })
     }
@@ -401,7 +403,7 @@ impl Reader<'_> {
     /// Reads the node name. If it defaults to the hostname, that must be a valid node name too.
     fn node_name(&mut self, hostname: &str) -> String {
         let mut name = self.get(&NODE_NAME);
-        if !self.is_filled(&NODE_NAME) {
+        if !self.has_value(&NODE_NAME) {
             name = self.accept(NODE_NAME.name(), hostname, parse::node_name(hostname));
         }
         self.setting(&NODE_NAME).value = name.clone().unwrap_or_default();
@@ -421,7 +423,7 @@ fn seed((host, port): parse::HostPort, default_port: u16) -> Seed {
 }
 
 /// Returns warnings about the names of variables: unknown, without effect, or deprecated.
-fn warnings(environment: &BTreeMap<String, String>) -> Vec<String> {
+fn unknown_variable_warnings(environment: &BTreeMap<String, String>) -> Vec<String> {
     let mut warnings = Vec::new();
     let is_known =
         |name: &str| is_setting(name) || WITHOUT_EFFECT.contains(&name) || name == COMMAND_ADDRESS;

@@ -18,40 +18,40 @@ use discovery::{
 };
 use drivers::{
     haproxy::{HaproxyMode, HaproxyPools},
-    kinds::Kind,
+    kinds::DataPlaneKind,
 };
 use keys::{key_file::parse_key, token::JoinToken};
 use memberlist::{Keyring, Subnet};
 use net::{connector::Address, http_client::check_url};
-use proxy::client_acl::NamedClient;
+use proxy::client_acl::AllowedClient;
 use sys::text::values::{parse_bool, parse_duration, parse_int, parse_list};
 use tracing::Level;
 
 /// Placeholder for a secret.
 pub const HIDDEN: &str = "(hidden)";
 /// Expected format of the advertised address.
-pub(super) const ADVERTISED: &str = "an IP address at which other hosts reach this one; 127.0.0.1 only if \
+pub(super) const ADVERTISE_IP_FORMAT: &str = "an IP address at which other hosts reach this one; 127.0.0.1 only if \
                                      SIDECAR_GOSSIP_BIND_IP is a loopback address, too";
 /// Maximum TTL of DNS records, in seconds. Clients may use a removed service for that long.
 const TTL_MAX: u32 = 60;
 const STATSD_PORT: u16 = 8125;
 
 /// A value, or all reasons why its text is invalid.
-pub type Parsed<T> = Result<T, Vec<Rejection>>;
+pub type Parsed<T> = Result<T, Vec<InvalidValue>>;
 /// A name or an address, with a port if one is given.
 pub type HostPort = (String, Option<u16>);
 
 /// Reason why a text is invalid.
 #[derive(Debug)]
-pub struct Rejection {
+pub struct InvalidValue {
     /// Text that the error quotes; `None` for the whole value.
     pub(super) quoted: Option<String>,
     pub(super) expected: String,
 }
 
-fn rejected(quoted: Option<&str>, expected: impl Into<String>) -> Vec<Rejection> {
+fn rejected(quoted: Option<&str>, expected: impl Into<String>) -> Vec<InvalidValue> {
     let (quoted, expected) = (quoted.map(str::to_owned), expected.into());
-    vec![Rejection { quoted, expected }]
+    vec![InvalidValue { quoted, expected }]
 }
 
 pub fn one<T>(text: &str, expected: &str, parse: impl Fn(&str) -> Option<T>) -> Parsed<T> {
@@ -95,7 +95,7 @@ fn items<T>(text: &str, parse: impl Fn(&str) -> Option<T>) -> Option<Vec<T>> {
 }
 
 /// Parses a value with its `FromStr` implementation.
-pub fn standard<T: FromStr>(text: &str) -> Option<T> {
+pub fn from_str<T: FromStr>(text: &str) -> Option<T> {
     text.parse().ok()
 }
 
@@ -116,29 +116,31 @@ pub fn optional_text<T: for<'a> From<&'a str>>(text: &str) -> Parsed<Option<T>> 
 }
 
 /// Returns the text itself if it `is_valid`.
-fn checked<T: for<'a> From<&'a str>>(text: &str, is_valid: bool, expected: &str) -> Parsed<T> {
+fn accept_if<T: for<'a> From<&'a str>>(text: &str, is_valid: bool, expected: &str) -> Parsed<T> {
     one(text, expected, |text| is_valid.then(|| text.into()))
 }
 
-pub(super) fn limited(text: &str, bytes_max: usize) -> Parsed<String> {
+pub(super) fn bounded_string(text: &str, bytes_max: usize) -> Parsed<String> {
     let expected = format!("at most {bytes_max} bytes");
-    checked(text, text.len() <= bytes_max, &expected)
+    accept_if(text, text.len() <= bytes_max, &expected)
 }
 
 /// Parses a value without whitespace, for use in HAProxy's configuration or in a command.
 pub(super) fn word(text: &str) -> Parsed<String> {
     let is_word = !text.contains(|char: char| char.is_control() || char.is_whitespace());
-    checked(text, is_word, "text without spaces or control characters")
+    accept_if(text, is_word, "text without spaces or control characters")
 }
 
 pub(super) fn path(text: &str) -> Parsed<PathBuf> {
     let is_path = !text.is_empty() && !text.contains(char::is_control);
-    checked(text, is_path, "the path of a file or directory")
+    accept_if(text, is_path, "the path of a file or directory")
 }
 
 pub(super) fn absolute_path(text: &str) -> Parsed<Option<PathBuf>> {
     let expected = "an absolute path, or an empty value";
-    unless_empty(text, |text| checked(text, text.starts_with('/'), expected))
+    unless_empty(text, |text| {
+        accept_if(text, text.starts_with('/'), expected)
+    })
 }
 
 /// Parses the path of a file with a secret. If the PEM content was given instead of the path, the
@@ -154,17 +156,17 @@ pub(super) fn secret_path(text: &str) -> Parsed<Option<PathBuf>> {
 pub(super) fn node_name(text: &str) -> Parsed<String> {
     let is_name = (1..=255).contains(&text.len()) && !text.contains(char::is_control);
     let expected = "a name of 1 to 255 bytes without control characters";
-    checked(text, is_name, expected)
+    accept_if(text, is_name, expected)
 }
 
 /// Parses the name of a zone or region.
-pub(super) fn place(text: &str) -> Parsed<String> {
+pub(super) fn locality_name(text: &str) -> Parsed<String> {
     let bytes_max = Locality::NAME_BYTES_MAX;
     let expected = format!("at most {bytes_max} letters, digits and characters of \"._-\"");
-    checked(text, Locality::is_name(text), &expected)
+    accept_if(text, Locality::is_name(text), &expected)
 }
 
-pub(super) fn switch(text: &str) -> Parsed<bool> {
+pub(super) fn boolean(text: &str) -> Parsed<bool> {
     one(text, "true or false", parse_bool)
 }
 
@@ -204,11 +206,11 @@ pub(super) fn ttl(text: &str) -> Option<u32> {
 
 /// Parses an address that is neither a multicast address nor the broadcast address.
 pub(super) fn unicast(text: &str) -> Option<IpAddr> {
-    standard(text).filter(is_unicast)
+    from_str(text).filter(is_unicast)
 }
 
 pub(super) fn unicast_socket(text: &str) -> Option<SocketAddr> {
-    standard(text).filter(|address: &SocketAddr| is_unicast(&address.ip()))
+    from_str(text).filter(|address: &SocketAddr| is_unicast(&address.ip()))
 }
 
 fn is_unicast(ip: &IpAddr) -> bool {
@@ -217,7 +219,7 @@ fn is_unicast(ip: &IpAddr) -> bool {
 
 pub(super) fn advertised_ip(text: &str) -> Parsed<Option<IpAddr>> {
     let parse = |text: &str| unicast(text).filter(|ip| !ip.is_unspecified());
-    optional(text, ADVERTISED, parse)
+    optional(text, ADVERTISE_IP_FORMAT, parse)
 }
 
 pub(super) fn service_ip(text: &str) -> Parsed<IpAddr> {
@@ -227,17 +229,17 @@ pub(super) fn service_ip(text: &str) -> Parsed<IpAddr> {
 
 pub(super) fn subnets(text: &str) -> Parsed<Vec<Subnet>> {
     let expected = "networks such as 10.0.0.0/8 or fd00::/8, without host bits, or addresses";
-    list(text, expected, standard)
+    list(text, expected, from_str)
 }
 
-pub(super) fn named_clients(text: &str) -> Parsed<Vec<NamedClient>> {
+pub(super) fn named_clients(text: &str) -> Parsed<Vec<AllowedClient>> {
     let expected = "names of interfaces such as virbr0 or tap*, networks such as \
                     10.0.0.0/8 without host bits, or addresses";
     list(text, expected, |item| match item.parse::<Subnet>() {
         // Normalise: add the prefix length to a single address, and convert an IPv4-mapped one to
         // IPv4.
-        Ok(subnet) => standard(&subnet.to_string()),
-        Err(_) => standard(item),
+        Ok(subnet) => from_str(&subnet.to_string()),
+        Err(_) => from_str(item),
     })
 }
 
@@ -262,7 +264,7 @@ pub fn host_port(text: &str) -> Option<HostPort> {
         return Some((ip.to_string(), None));
     }
     let (host, port) = match text.rsplit_once(':') {
-        Some((host, port)) => (host, Some(non_zero(standard(port)?)?)),
+        Some((host, port)) => (host, Some(non_zero(from_str(port)?)?)),
         None => (text, None),
     };
     is_host_name(host).then(|| (host.to_owned(), port))
@@ -309,14 +311,18 @@ pub(super) fn keyring(text: &str) -> Parsed<Keyring> {
 pub(super) fn versions(text: &str) -> Parsed<[u8; 3]> {
     let expected = "three numbers from 0 to 255: min,max,current, with min <= current <= max";
     one(text, expected, |text| {
-        let versions @ [min, max, current]: [u8; 3] = items(text, standard)?.try_into().ok()?;
+        let versions @ [min, max, current]: [u8; 3] = items(text, from_str)?.try_into().ok()?;
         (min..=max).contains(&current).then_some(versions)
     })
 }
 
-pub(super) fn data_plane(text: &str) -> Parsed<Kind> {
-    let names = Kind::ALL.map(Kind::name);
-    one(text, &format!("one of {}", names.join(", ")), Kind::named)
+pub(super) fn data_plane(text: &str) -> Parsed<DataPlaneKind> {
+    let names = DataPlaneKind::ALL.map(DataPlaneKind::name);
+    one(
+        text,
+        &format!("one of {}", names.join(", ")),
+        DataPlaneKind::from_name,
+    )
 }
 
 /// Parses the mode of HAProxy; `None` for `auto`.
@@ -332,14 +338,14 @@ pub(super) fn haproxy_mode(text: &str) -> Parsed<Option<HaproxyMode>> {
 pub(super) fn port_ranges(text: &str) -> Option<Vec<RangeInclusive<u16>>> {
     let ranges = items(text, |range| {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
-        let (first, last) = (non_zero(standard(first)?)?, standard(last)?);
+        let (first, last) = (non_zero(from_str(first)?)?, from_str(last)?);
         (first <= last).then_some(first..=last)
     });
     ranges.filter(|ranges| !ranges.is_empty())
 }
 
 pub(super) fn pools(text: &str) -> Option<HaproxyPools> {
-    let [http, tcp]: [u16; 2] = items(text, standard)?.try_into().ok()?;
+    let [http, tcp]: [u16; 2] = items(text, from_str)?.try_into().ok()?;
     let is_valid = (1..=HaproxyPools::MAX).contains(&http.max(tcp));
     is_valid.then_some(HaproxyPools { http, tcp })
 }
@@ -356,7 +362,7 @@ pub(super) fn sources(text: &str) -> Parsed<Vec<SourceName>> {
 /// settings.
 pub(super) fn engine_url(text: &str) -> Parsed<String> {
     let expected = "unix://PATH, tcp://HOST:PORT, http://HOST:PORT or https://HOST:PORT";
-    checked(text, EngineEndpoint::parse(text).is_ok(), expected)
+    accept_if(text, EngineEndpoint::parse(text).is_ok(), expected)
 }
 
 /// Parses `SERVICES_NAMER`, and returns whether service names come from a regex.

@@ -4,10 +4,10 @@ use std::{net::IpAddr, path::PathBuf};
 
 use drivers::{
     haproxy::{HaproxyConfig, HaproxyMode},
-    kinds::Kind,
+    kinds::DataPlaneKind,
 };
 
-use super::{Reader, parse::switch, variables::*};
+use super::{Reader, parse::boolean, variables::*};
 
 /// Variables that only the HAProxy data plane uses. Setting any of them selects that data plane by
 /// default.
@@ -47,12 +47,12 @@ impl Reader<'_> {
     /// Returns the data plane. Unless `SIDECAR_PROXY` is set, Go Sidecar's `HAPROXY_DISABLE`
     /// implies that another proxy serves the ports, and HAProxy settings imply the HAProxy data
     /// plane.
-    pub(super) fn data_plane(&mut self) -> Kind {
+    pub(super) fn data_plane(&mut self) -> DataPlaneKind {
         let (kind, is_disabled) = (self.get(&PROXY), self.get(&HAPROXY_DISABLE));
         let text = |name: &str| self.environment.get(name).map_or("", String::as_str);
         let first_set =
             |names: &[&'static str]| names.iter().copied().find(|name| !text(name).is_empty());
-        let serves_xds = switch(text(ENVOY_USE_GRPC_API.name())).unwrap_or(true);
+        let serves_xds = boolean(text(ENVOY_USE_GRPC_API.name())).unwrap_or(true);
         let envoy = first_set(IMPLYING_ENVOY).filter(|_| serves_xds);
         let (name, source) = match (envoy, first_set(IMPLYING_HAPROXY)) {
             (Some(source), _) if is_disabled => ("envoy", source),
@@ -60,7 +60,8 @@ impl Reader<'_> {
             (_, Some(source)) => ("haproxy", source),
             (_, None) => return kind,
         };
-        self.imply(&PROXY, name, source).unwrap_or(kind)
+        self.set_implied_default(&PROXY, name, source)
+            .unwrap_or(kind)
     }
 
     pub fn haproxy(&mut self) -> HaproxyConfig {

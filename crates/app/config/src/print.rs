@@ -3,7 +3,7 @@
 use std::fmt;
 
 use api::schema;
-use problem::{Finding, shell_word};
+use problem::{Finding, shell_quote};
 use serde::Serialize;
 use serde_json::json;
 
@@ -19,7 +19,7 @@ impl Config {
     }
 
     /// Returns the settings that differ from their defaults.
-    pub(super) fn changed(&self) -> impl Iterator<Item = &Setting> {
+    pub(super) fn non_default_settings(&self) -> impl Iterator<Item = &Setting> {
         let settings = self.settings.iter();
         settings.filter(|setting| {
             !matches!(
@@ -30,8 +30,12 @@ impl Config {
     }
 
     /// Returns the settings that differ from their defaults, as shell assignments. Secrets are hidden.
-    pub fn chosen(&self) -> String {
-        Vec::from_iter(self.changed().map(Setting::in_shell)).join(" ")
+    pub fn non_default_assignments(&self) -> String {
+        Vec::from_iter(
+            self.non_default_settings()
+                .map(Setting::to_shell_assignment),
+        )
+        .join(" ")
     }
 
     /// Returns the lines that `sidecar config` prints.
@@ -75,8 +79,8 @@ impl Setting {
     }
 
     /// Returns the setting as a shell assignment.
-    pub fn in_shell(&self) -> String {
-        format!("{}={}", self.name, shell_word(&self.value))
+    pub fn to_shell_assignment(&self) -> String {
+        format!("{}={}", self.name, shell_quote(&self.value))
     }
 }
 
@@ -104,7 +108,7 @@ fn settings(config: &Config, value: impl Fn(&Setting) -> &str) -> Vec<schema::Se
 /// Returns the response body of `/api/v2/settings`: the settings of the running agent and its
 /// warnings about them. `directory` is the base of relative paths and `network` the network
 /// namespace; both are `null` if the system does not report them.
-pub fn document(config: &Config) -> String {
+pub fn settings_response(config: &Config) -> String {
     let directory = std::env::current_dir().ok();
     schema::encode(&schema::Settings {
         settings: settings(config, Setting::public_value),
@@ -147,7 +151,7 @@ pub fn json(
 pub const UNUSABLE: &str = "the configuration is not usable";
 
 /// Returns the error that lists invalid settings.
-pub fn unusable(errors: &[ConfigError]) -> anyhow::Error {
+pub fn invalid_config_error(errors: &[ConfigError]) -> anyhow::Error {
     anyhow::anyhow!(
         "{UNUSABLE}:{}",
         indented(errors.iter().map(ToString::to_string))

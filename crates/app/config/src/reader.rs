@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use keys::token;
 use net::http_client::without_credentials;
-use sys::programs::command::SECRETS;
+use sys::subprocess::command::SECRET_VARIABLES;
 
 use super::{
     ConfigError, Flags, HIDDEN, Setting, ValueOrigin,
@@ -14,7 +14,7 @@ use super::{
 
 /// Explanation for a value with a trailing comment, which systemd and container engines do not
 /// strip from environment files.
-const COMMENT: &str =
+const TRAILING_COMMENT_HINT: &str =
     "a # and the text after it are part of the value; move a comment to a line of its own";
 
 /// Reads settings by precedence and collects errors. An invalid value is replaced by the default, so that the other
@@ -48,18 +48,18 @@ impl<'a> Reader<'a> {
     pub fn get<T>(&mut self, row: &Row<T>) -> T {
         let Variable { name, default, .. } = row.variable;
         let (mut text, given_as, origin) = self.find(&row.variable);
-        if let Some(error) = ConfigError::of_odd_character(&given_as, &text) {
+        if let Some(error) = ConfigError::for_invalid_character(&given_as, &text) {
             self.errors.push(error);
             text = default.to_owned();
         }
         // A missing quote or line break makes the join line part of another value.
-        let has_secret = token::is_in(&text)
-            || SECRETS
+        let has_secret = token::contains_token(&text)
+            || SECRET_VARIABLES
                 .iter()
                 .any(|name| text.contains(&format!("{name}=")));
         let value = match &*text {
             _ if has_secret => HIDDEN.to_owned(),
-            _ if SECRETS.contains(&name) && !text.is_empty() => HIDDEN.to_owned(),
+            _ if SECRET_VARIABLES.contains(&name) && !text.is_empty() => HIDDEN.to_owned(),
             // Strip credentials only from URLs: a regex may also contain a colon and an `@`.
             url if url.contains("://") => without_credentials(url),
             text => text.to_owned(),
@@ -94,9 +94,9 @@ impl<'a> Reader<'a> {
     /// is not changed: stripping the comment could, for example, rename a running cluster.
     fn report_comment<T>(&mut self, name: &str, parsed: &mut Parsed<T>) {
         match parsed.as_mut().err().and_then(|errors| errors.first_mut()) {
-            Some(rejection) => rejection.expected = format!("{}; {COMMENT}", rejection.expected),
+            Some(rejection) => rejection.expected = format!("{}; {TRAILING_COMMENT_HINT}", rejection.expected),
             None => self.warnings.push(format!(
-                "{name} seems to have a comment: {COMMENT}, on all hosts that need the same value"
+                "{name} seems to have a comment: {TRAILING_COMMENT_HINT}, on all hosts that need the same value"
             )),
         }
     }
@@ -155,13 +155,18 @@ impl<'a> Reader<'a> {
 
     /// Returns whether a setting has a non-empty value, even an invalid one. The setting must have
     /// been read.
-    pub(super) fn is_filled<T>(&mut self, row: &Row<T>) -> bool {
+    pub(super) fn has_value<T>(&mut self, row: &Row<T>) -> bool {
         !self.setting(row).value.is_empty()
     }
 
     /// Replaces a setting's default with `text`, which the variable `source` implies, and returns
     /// the parsed value; `None` if the setting was set explicitly.
-    pub(super) fn imply<T>(&mut self, row: &Row<T>, text: &str, source: &str) -> Option<T> {
+    pub(super) fn set_implied_default<T>(
+        &mut self,
+        row: &Row<T>,
+        text: &str,
+        source: &str,
+    ) -> Option<T> {
         self.is_unset(row).then_some(())?;
         let setting = self.setting(row);
         (setting.value, setting.origin) = (text.into(), ValueOrigin::Variable(source.into()));

@@ -49,7 +49,7 @@ impl Reader<'_> {
             (None, file) => file.map_or(TokenSource::None, TokenSource::File),
         };
         let token_reads = self.get(&API_TOKEN_READS);
-        if token_reads && !self.is_filled(&API_TOKEN) && !self.is_filled(&API_TOKEN_FILE) {
+        if token_reads && !self.has_value(&API_TOKEN) && !self.has_value(&API_TOKEN_FILE) {
             let expected = "false, or a token in SIDECAR_API_TOKEN or SIDECAR_API_TOKEN_FILE";
             self.reject(API_TOKEN_READS.name(), "true", expected);
         }
@@ -74,7 +74,7 @@ impl Reader<'_> {
     fn tls_files(&mut self) -> Option<TlsFiles> {
         let (certificate, key) = (self.get(&API_TLS_CERT), self.get(&API_TLS_KEY));
         for (given, other) in [(API_TLS_CERT, API_TLS_KEY), (API_TLS_KEY, API_TLS_CERT)] {
-            if self.is_filled(&given) && !self.is_filled(&other) {
+            if self.has_value(&given) && !self.has_value(&other) {
                 let expected = format!(
                     "a PEM file, because {} is set: set both or neither",
                     given.name()
@@ -89,13 +89,15 @@ impl Reader<'_> {
     pub(super) fn gossip_security(&mut self, token: Option<JoinToken>) -> GossipSecurity {
         let mut is_private = self.get(&PRIVATE);
         if token.as_ref().is_some_and(|token| token.is_private) {
-            is_private |= self.imply(&PRIVATE, "true", JOIN.name()).is_some();
+            is_private |= self
+                .set_implied_default(&PRIVATE, "true", JOIN.name())
+                .is_some();
         }
         let keys = match self.secret(&GOSSIP_KEY, &GOSSIP_KEY_FILE) {
             (Some(keyring), _) => GossipKeys::Given(keyring),
             (None, file) => file.map_or(GossipKeys::None, GossipKeys::File),
         };
-        let has_file = self.is_filled(&GOSSIP_KEY_FILE) && !self.is_filled(&GOSSIP_KEY);
+        let has_file = self.has_value(&GOSSIP_KEY_FILE) && !self.has_value(&GOSSIP_KEY);
         if token.is_some() && (has_file || keys != GossipKeys::None) {
             let expected = "no value while SIDECAR_GOSSIP_KEY or SIDECAR_GOSSIP_KEY_FILE is set: keep one of them";
             self.reject(JOIN.name(), HIDDEN, expected);
@@ -112,8 +114,8 @@ impl Reader<'_> {
 
     /// Rejects `SIDECAR_PRIVATE` without any setting for a gossip key. An invalid key has its own error.
     pub(super) fn require_key(&mut self) {
-        let has_key = self.is_filled(&GOSSIP_KEY) || self.is_filled(&GOSSIP_KEY_FILE);
-        if !has_key && !self.is_filled(&JOIN) {
+        let has_key = self.has_value(&GOSSIP_KEY) || self.has_value(&GOSSIP_KEY_FILE);
+        if !has_key && !self.has_value(&JOIN) {
             let expected = "a gossip key as well: start the agent with the line that `sidecar join-token --private` prints";
             self.reject(PRIVATE.name(), "true", expected);
         }
@@ -123,13 +125,13 @@ impl Reader<'_> {
     fn secret<T>(&mut self, secret: &Row<T>, file: &Row<Option<PathBuf>>) -> (T, Option<PathBuf>) {
         let error_count = self.errors.len();
         let value = self.get(secret);
-        if !self.is_filled(secret) {
+        if !self.has_value(secret) {
             return (value, self.get(file));
         }
         // The conflict is reported before the format of the secret.
         let format_errors = self.errors.split_off(error_count);
         let path = self.get(file);
-        if self.is_filled(file) {
+        if self.has_value(file) {
             let name = secret.name();
             let expected = format!("no value while {name} is set: keep one of the two");
             let path = path.as_ref().and_then(|path| path.to_str());

@@ -7,26 +7,26 @@
 use std::collections::BTreeMap;
 
 use keys::token::{self, JoinToken};
-use problem::{Problem, shell_word};
+use problem::{Problem, shell_quote};
 use sys::text::{invisible, suggest::Vocabulary};
 
 use super::{
-    Config, ConfigError, Flags, HIDDEN, Purpose, UserDirectories, ValueOrigin,
-    environment_file::{Content, Entry, is_name, parse},
-    flags::normalised,
+    Config, ConfigError, Flags, HIDDEN, ResolvePurpose, UserDirectories, ValueOrigin,
+    environment_file::{Entry, EntryContent, is_variable_name, parse},
+    flags::normalise_values,
     stored_line::ReadLine,
+    unknown_variable_warnings,
     variables::{GOSSIP_KEY, GOSSIP_KEY_FILE, JOIN, VARIABLES, is_setting},
-    warnings,
 };
 
 /// The `part` (component name) of this module's problems, and their step name in `sidecar doctor`.
 pub const PART: &str = "settings-file";
 /// The command that applies a changed file.
-pub const RESTART: &str = "sudo systemctl restart sidecar";
+pub const RESTART_COMMAND: &str = "sudo systemctl restart sidecar";
 /// Variables that give an agent a key.
-const KEYS: [&str; 3] = [JOIN.name(), GOSSIP_KEY.name(), GOSSIP_KEY_FILE.name()];
+const KEY_VARIABLES: [&str; 3] = [JOIN.name(), GOSSIP_KEY.name(), GOSSIP_KEY_FILE.name()];
 /// Maximum number of reported lines.
-const MISTAKES_MAX: usize = 32;
+const PROBLEMS_MAX: usize = 32;
 
 /// The environment variables of the systemd service, and the errors in its files.
 #[derive(Default)]
@@ -36,7 +36,7 @@ pub struct ServiceSettings {
     /// File and line of the variables that are not from the unit.
     places: BTreeMap<String, String>,
     /// Problems with lines that have no effect, apart from those that set a key.
-    mistakes: Vec<Problem>,
+    line_problems: Vec<Problem>,
     ignored_keys: Vec<IgnoredLine>,
 }
 
@@ -52,11 +52,11 @@ struct IgnoredLine {
     number: usize,
     variable: &'static str,
     has_token: bool,
-    reason: Reason,
+    reason: IgnoreReason,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Reason {
+enum IgnoreReason {
     Comment,
     Export,
     Invisible,
@@ -74,7 +74,7 @@ enum Reason {
 
 impl ServiceSettings {
     /// Creates the settings from the unit's own variables, which its environment files override.
-    pub fn of_unit(variables: BTreeMap<String, String>) -> Self {
+    pub fn from_unit(variables: BTreeMap<String, String>) -> Self {
         Self {
             variables,
             ..Self::default()
@@ -86,13 +86,13 @@ impl ServiceSettings {
         // NUL bytes are dropped below, so that a join line in a UTF-16 file is recognised.
         let text = String::from_utf8_lossy(content);
         let entries = parse(&text);
-        let rejected_at = first_line_without_text(&text, &entries);
+        let rejected_at = first_non_text_line(&text, &entries);
         let text = text.replace('\0', "");
         for (line, number) in text.split('\n').zip(1..) {
-            let Some(variable) = meant_variable(line) else {
+            let Some(variable) = intended_variable(line) else {
                 continue;
             };
-            let reason = rejected_at.map(Reason::NoText);
+            let reason = rejected_at.map(IgnoreReason::NoText);
             let Some(reason) = reason.or_else(|| why_ignored(line, number, variable, &entries))
             else {
                 continue;
@@ -101,28 +101,28 @@ impl ServiceSettings {
                 path: path.to_owned(),
                 number,
                 variable,
-                has_token: token::is_in(line),
+                has_token: token::contains_token(line),
                 reason,
             };
             match reason {
-                _ if KEYS.contains(&variable) => self.ignored_keys.push(ignored),
+                _ if KEY_VARIABLES.contains(&variable) => self.ignored_keys.push(ignored),
                 // Commented-out and overridden lines are intentional; a non-text file is reported
                 // as a whole.
-                Reason::Comment | Reason::Replaced(_) | Reason::NoText(_) => {}
-                _ => self.mistakes.push(ignored.problem().demoted()),
+                IgnoreReason::Comment | IgnoreReason::Replaced(_) | IgnoreReason::NoText(_) => {}
+                _ => self.line_problems.push(ignored.problem().into_warning()),
             }
         }
         if let Some(number) = rejected_at {
             let problem = Problem::failed(PART, format!("systemd ignores all of {path}"))
                 .because(format!("line {number} is not UTF-8 text"))
                 .fix("save the file as UTF-8, and restart the service");
-            return self.mistakes.insert(0, problem);
+            return self.line_problems.insert(0, problem);
         }
         for Entry { lines, content } in entries {
-            if let Content::Assignment { name, value } = content
-                && is_name(&name)
+            if let EntryContent::Assignment { name, value } = content
+                && is_variable_name(&name)
             {
-                self.assign(name, value, place(path, *lines.start()));
+                self.assign(name, value, format_location(path, *lines.start()));
             }
         }
     }
@@ -130,17 +130,17 @@ impl ServiceSettings {
     fn assign(&mut self, name: String, value: String, place: String) {
         let unknown = match is_setting(&name) || is_key_for_unknown_name(&name, &value) {
             true => Vec::new(),
-            false => warnings(&BTreeMap::from([(name.clone(), String::new())])),
+            false => unknown_variable_warnings(&BTreeMap::from([(name.clone(), String::new())])),
         };
         if let Some(warning) = unknown.first() {
             let problem = Problem::warning(PART, format!("{place} has no effect"));
-            return self.mistakes.push(problem.because(warning));
+            return self.line_problems.push(problem.because(warning));
         }
         if is_setting(&name) && value.starts_with('$') {
             let problem = Problem::warning(PART, format!("{place}: {name} begins with `$`"))
                 .because("systemd does not expand variables or commands in this file")
                 .fix("write the value itself, and restart the service");
-            self.mistakes.push(problem);
+            self.line_problems.push(problem);
         }
         self.places.insert(name.clone(), place);
         self.variables.insert(name, value);
@@ -148,31 +148,33 @@ impl ServiceSettings {
 
     /// Whether the files have any line that is meant to set a variable.
     pub fn has_lines(&self) -> bool {
-        !(self.places.is_empty() && self.mistakes.is_empty() && self.ignored_keys.is_empty())
+        !(self.places.is_empty() && self.line_problems.is_empty() && self.ignored_keys.is_empty())
     }
 
     /// Returns where the gossip key that the service receives is set.
-    pub fn key_in_force(&self) -> Option<&str> {
-        let name = KEYS.into_iter().find(|name| self.is_filled(name))?;
-        Some(self.place_of(name))
+    pub fn effective_key_location(&self) -> Option<&str> {
+        let name = KEY_VARIABLES
+            .into_iter()
+            .find(|name| self.has_value(name))?;
+        Some(self.location_of(name))
     }
 
     /// Returns where a gossip key is written, whether or not that line has an effect.
-    pub fn written_key(&self) -> Option<String> {
+    pub fn written_key_location(&self) -> Option<String> {
         let ignored = self
             .ignored_keys
             .last()
-            .map(|line| place(&line.path, line.number));
-        self.key_in_force().map(str::to_owned).or(ignored)
+            .map(|line| format_location(&line.path, line.number));
+        self.effective_key_location().map(str::to_owned).or(ignored)
     }
 
-    fn is_filled(&self, name: &str) -> bool {
+    fn has_value(&self, name: &str) -> bool {
         self.variables
             .get(name)
             .is_some_and(|value| !value.is_empty())
     }
 
-    fn place_of(&self, name: &str) -> &str {
+    fn location_of(&self, name: &str) -> &str {
         self.places
             .get(name)
             .map_or("the unit sidecar.service", String::as_str)
@@ -187,10 +189,10 @@ impl ServiceSettings {
         hostname: &str,
         read_line: ReadLine<'_>,
     ) -> Result<Config, Vec<ConfigError>> {
-        let mut variables = normalised(self.variables.clone());
+        let mut variables = normalise_values(self.variables.clone());
         variables.retain(|name, value| !is_key_for_unknown_name(name, value));
         let mut outcome = Config::resolve_with_line(
-            Purpose::Agent,
+            ResolvePurpose::Agent,
             &Flags::new(),
             &variables,
             hostname,
@@ -202,7 +204,7 @@ impl ServiceSettings {
         }
         for setting in outcome.iter_mut().flat_map(|config| &mut config.settings) {
             if let ValueOrigin::Variable(name) = &setting.origin {
-                setting.origin = ValueOrigin::Service(self.place_of(name).to_owned());
+                setting.origin = ValueOrigin::Service(self.location_of(name).to_owned());
             }
         }
         outcome
@@ -213,7 +215,7 @@ impl ServiceSettings {
         let invalid = errors.iter().map(|ConfigError { name, expected, .. }| {
             let (what, remedy) = match self.variables.contains_key(name) {
                 true => (
-                    format!("{}: {name} is not usable", self.place_of(name)),
+                    format!("{}: {name} is not usable", self.location_of(name)),
                     "correct or remove it",
                 ),
                 false => (format!("the service has no usable {name}"), "set it"),
@@ -228,21 +230,28 @@ impl ServiceSettings {
                 .iter()
                 .filter_map(|line| self.key_problem(line)),
         );
-        problems.extend(self.mistakes.iter().cloned());
-        problems.truncate(MISTAKES_MAX);
+        problems.extend(self.line_problems.iter().cloned());
+        problems.truncate(PROBLEMS_MAX);
         problems
     }
 
     fn key_problem(&self, line: &IgnoredLine) -> Option<Problem> {
-        let (problem, has_key) = (line.problem(), self.key_in_force().is_some());
+        let (problem, has_key) = (line.problem(), self.effective_key_location().is_some());
         match line.reason {
-            Reason::NoText(_) => None,
+            IgnoreReason::NoText(_) => None,
             // An old key that is kept as a comment.
-            Reason::Comment if has_key => None,
+            IgnoreReason::Comment if has_key => None,
             // Only warn: the line that takes effect may be the right one.
-            _ if has_key => Some(problem.fix("keep only the correct line").run("").demoted()),
+            _ if has_key => Some(
+                problem
+                    .fix("keep only the correct line")
+                    .run("")
+                    .into_warning(),
+            ),
             // The cluster may have returned to plain text.
-            Reason::Comment if self.is_filled("SIDECAR_SEEDS") => Some(problem.demoted()),
+            IgnoreReason::Comment if self.has_value("SIDECAR_SEEDS") => {
+                Some(problem.into_warning())
+            }
             _ => Some(problem),
         }
     }
@@ -256,7 +265,7 @@ impl ServiceSettings {
             names.filter_map(|name| match (self.variables.get(name), running.get(name)) {
                 (None, Some(_)) if are_modified => Some(format!("{name} (removed)")),
                 (Some(new), old) if Some(new) != old && self.places.contains_key(name) => {
-                    Some(format!("{name} ({})", self.place_of(name)))
+                    Some(format!("{name} ({})", self.location_of(name)))
                 }
                 _ => None,
             });
@@ -264,15 +273,15 @@ impl ServiceSettings {
     }
 }
 
-fn place(path: &str, line: usize) -> String {
+fn format_location(path: &str, line: usize) -> String {
     format!("{path}, line {line}")
 }
 
 /// Returns the number of the first line with a NUL byte, or with an assignment that is not UTF-8.
-fn first_line_without_text(text: &str, entries: &[Entry]) -> Option<usize> {
+fn first_non_text_line(text: &str, entries: &[Entry]) -> Option<usize> {
     let zero = text.split('\n').position(|line| line.contains('\0'));
     let invalid = entries.iter().find(|entry| {
-        matches!(&entry.content, Content::Assignment { name, value }
+        matches!(&entry.content, EntryContent::Assignment { name, value }
             if name.contains(char::REPLACEMENT_CHARACTER) || value.contains(char::REPLACEMENT_CHARACTER))
     });
     zero.map(|index| index + 1)
@@ -282,7 +291,7 @@ fn first_line_without_text(text: &str, entries: &[Entry]) -> Option<usize> {
 /// Whether a variable with an unknown name seems meant to give the agent a gossip key.
 pub(super) fn is_key_for_unknown_name(name: &str, value: &str) -> bool {
     !is_setting(name)
-        && (token::is_in(value) || (!value.is_empty() && misspelt_key(name).is_some()))
+        && (token::contains_token(value) || (!value.is_empty() && misspelt_key(name).is_some()))
 }
 
 fn misspelt_key(name: &str) -> Option<&'static str> {
@@ -290,12 +299,12 @@ fn misspelt_key(name: &str) -> Option<&'static str> {
     // to SIDECAR_ZONE.
     let names = VARIABLES.iter().flat_map(|variable| variable.names());
     let closest = Vocabulary::from_iter(names).closest(name);
-    closest.filter(|closest| KEYS.contains(closest))
+    closest.filter(|closest| KEY_VARIABLES.contains(closest))
 }
 
 /// Returns the variable that a line was evidently meant to set, even if systemd ignores it.
-fn meant_variable(line: &str) -> Option<&'static str> {
-    if token::is_in(line) {
+fn intended_variable(line: &str) -> Option<&'static str> {
+    if token::contains_token(line) {
         return Some(JOIN.name());
     }
     let (before, value) = line.split_once('=')?;
@@ -312,39 +321,46 @@ fn meant_variable(line: &str) -> Option<&'static str> {
 }
 
 /// Returns why a line does not set its variable; `None` if it does.
-fn why_ignored(line: &str, number: usize, variable: &str, entries: &[Entry]) -> Option<Reason> {
+fn why_ignored(
+    line: &str,
+    number: usize,
+    variable: &str,
+    entries: &[Entry],
+) -> Option<IgnoreReason> {
     let index = entries.partition_point(|entry| *entry.lines.end() < number);
     let (entry, later) = entries.get(index..)?.split_first()?;
     let first = *entry.lines.start();
     let line = invisible::trim(line);
     Some(match &entry.content {
-        Content::Assignment { name, value }
-            if name == variable && (first == number || token::is_in(value)) =>
+        EntryContent::Assignment { name, value }
+            if name == variable && (first == number || token::contains_token(value)) =>
         {
-            return replacement(variable, value, later);
+            return overridden_reason(variable, value, later);
         }
-        Content::Assignment { .. } if first < number => Reason::InValue(first),
-        Content::Assignment { name, .. } if is_setting(name) => Reason::InValue(first),
-        _ if line.starts_with(['#', ';']) => Reason::Comment,
-        Content::Comment => Reason::InComment(first),
-        _ if line.split_whitespace().next() == Some("export") => Reason::Export,
-        Content::Assignment { name, .. } if invisible::trim(name) == variable => Reason::Invisible,
-        _ => Reason::Name,
+        EntryContent::Assignment { .. } if first < number => IgnoreReason::InValue(first),
+        EntryContent::Assignment { name, .. } if is_setting(name) => IgnoreReason::InValue(first),
+        _ if line.starts_with(['#', ';']) => IgnoreReason::Comment,
+        EntryContent::Comment => IgnoreReason::InComment(first),
+        _ if line.split_whitespace().next() == Some("export") => IgnoreReason::Export,
+        EntryContent::Assignment { name, .. } if invisible::trim(name) == variable => {
+            IgnoreReason::Invisible
+        }
+        _ => IgnoreReason::Name,
     })
 }
 
-/// Returns `Reason::Replaced` if a later assignment sets `variable` to a different value. Two join
+/// Returns `IgnoreReason::Replaced` if a later assignment sets `variable` to a different value. Two join
 /// lines with the same key count as equal.
-fn replacement(variable: &str, value: &str, later: &[Entry]) -> Option<Reason> {
+fn overridden_reason(variable: &str, value: &str, later: &[Entry]) -> Option<IgnoreReason> {
     let (number, last) = later.iter().rev().find_map(|entry| match &entry.content {
-        Content::Assignment { name, value } if name == variable => {
+        EntryContent::Assignment { name, value } if name == variable => {
             Some((*entry.lines.start(), value))
         }
         _ => None,
     })?;
     let keys = [value, last].map(|text| JoinToken::parse(text).ok().map(|token| token.key));
     let is_same = value == last || (keys[0].is_some() && keys[0] == keys[1]);
-    (!is_same).then_some(Reason::Replaced(number))
+    (!is_same).then_some(IgnoreReason::Replaced(number))
 }
 
 impl IgnoredLine {
@@ -356,33 +372,33 @@ impl IgnoredLine {
             ..
         } = self;
         let cause = match self.reason {
-            Reason::Comment => "it is commented out".to_owned(),
-            Reason::Export => "systemd does not accept `export`".to_owned(),
-            Reason::Invisible => {
+            IgnoreReason::Comment => "it is commented out".to_owned(),
+            IgnoreReason::Export => "systemd does not accept `export`".to_owned(),
+            IgnoreReason::Invisible => {
                 "its name has an invisible character, such as a byte order mark".to_owned()
             }
-            Reason::Name => format!("the line does not begin with {variable}="),
-            Reason::InValue(first) => {
+            IgnoreReason::Name => format!("the line does not begin with {variable}="),
+            IgnoreReason::InValue(first) => {
                 format!("it is part of the value that begins on line {first}")
             }
-            Reason::InComment(first) => {
+            IgnoreReason::InComment(first) => {
                 format!(
                     "the comment on line {first} ends with a backslash, which continues it before systemd 254"
                 )
             }
-            Reason::Replaced(last) => {
+            IgnoreReason::Replaced(last) => {
                 format!("line {last} sets it again, and the last assignment counts")
             }
-            Reason::NoText(first) => format!("line {first} is not UTF-8 text"),
+            IgnoreReason::NoText(first) => format!("line {first} is not UTF-8 text"),
         };
-        let what = format!("{}: {variable} is ignored", place(path, *number));
+        let what = format!("{}: {variable} is ignored", format_location(path, *number));
         let problem = Problem::failed(PART, what).because(cause);
         let script = match self.reason {
-            Reason::InValue(_) | Reason::NoText(_) => {
+            IgnoreReason::InValue(_) | IgnoreReason::NoText(_) => {
                 return problem.fix("give it a line of its own, close open quotes, remove a backslash at the end of the line before, and restart the service");
             }
-            Reason::InComment(_) => format!(r"{}s/\\$//", number - 1),
-            Reason::Replaced(last) => format!("{last}d"),
+            IgnoreReason::InComment(_) => format!(r"{}s/\\$//", number - 1),
+            IgnoreReason::Replaced(last) => format!("{last}d"),
             _ if self.has_token => format!(
                 r"{number}s/.*\({}[[:alnum:]_-]*\).*/{variable}=\1/",
                 token::PREFIX
@@ -390,13 +406,13 @@ impl IgnoredLine {
             _ => format!("{number}s/[^=]*=/{variable}=/"),
         };
         let remedy = match self.reason {
-            Reason::Comment => "delete the line if you no longer need it; otherwise",
+            IgnoreReason::Comment => "delete the line if you no longer need it; otherwise",
             _ => "correct the file, and restart the service",
         };
-        let (script, path) = (shell_word(&script), shell_word(path));
+        let (script, path) = (shell_quote(&script), shell_quote(path));
         problem
             .fix(remedy)
-            .run(format!("sudo sed -i {script} {path} && {RESTART}"))
+            .run(format!("sudo sed -i {script} {path} && {RESTART_COMMAND}"))
     }
 }
 

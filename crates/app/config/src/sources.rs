@@ -8,7 +8,7 @@ use std::path::Path;
 use discovery::{
     SourceName,
     docker::{Encryption, EngineEndpoint, Naming},
-    kubernetes::{Access, KubernetesConfig},
+    kubernetes::{ApiAccess, KubernetesConfig},
 };
 use net::{connector::Address, http_client::without_credentials};
 
@@ -68,13 +68,13 @@ impl Reader<'_> {
     pub(super) fn kubernetes(&mut self) -> KubernetesConfig {
         let error_count = self.errors.len();
         let (server, has_tls) = self.kubernetes_server();
-        let account = Access::Account {
+        let account = ApiAccess::Account {
             server,
             has_tls,
             directory: self.get(&K8S_CREDS_PATH),
         };
         let config = KubernetesConfig {
-            access: self.get(&KUBECONFIG).map_or(account, Access::Kubeconfig),
+            access: self.get(&KUBECONFIG).map_or(account, ApiAccess::Kubeconfig),
             namespace: self.get(&K8S_NAMESPACE),
             all_nodes: self.get(&K8S_ANNOUNCE_ALL_NODES),
             timeout: self.get(&K8S_KUBE_TIMEOUT),
@@ -102,8 +102,8 @@ impl Reader<'_> {
             && self.is_unset(&K8S_KUBE_API_IP)
             && self.is_unset(&K8S_KUBE_API_PORT)
         {
-            self.imply(&K8S_KUBE_API_IP, &host, POD_HOST);
-            self.imply(&K8S_KUBE_API_PORT, &port_text, POD_PORT);
+            self.set_implied_default(&K8S_KUBE_API_IP, &host, POD_HOST);
+            self.set_implied_default(&K8S_KUBE_API_PORT, &port_text, POD_PORT);
             return (Address { host, port }, true);
         }
         (Address { host, port }, TLS_PORTS.contains(&port))

@@ -6,7 +6,8 @@ use std::{collections::BTreeMap, io, path::Path};
 use keys::{key_file::GossipKeys, store::join_line_file::LINE_FILE, token::JoinToken};
 
 use super::{
-    Config, ConfigError, Flags, HIDDEN, Purpose, UserDirectories, ValueOrigin, variables::JOIN,
+    Config, ConfigError, Flags, HIDDEN, ResolvePurpose, UserDirectories, ValueOrigin,
+    variables::JOIN,
 };
 
 /// A function that reads the join line from a state directory, like
@@ -16,7 +17,7 @@ pub type ReadLine<'a> = &'a dyn Fn(&Path) -> io::Result<Option<JoinToken>>;
 impl Config {
     /// Like [`Self::resolve_for`], with the user's directories and the stored line.
     pub fn resolve_with_line(
-        purpose: Purpose,
+        purpose: ResolvePurpose,
         flags: &Flags,
         environment: &BTreeMap<String, String>,
         hostname: &str,
@@ -32,7 +33,7 @@ impl Config {
             state_dir: Some(directory),
             gossip_security,
             ..
-        }) = resolve_for(Purpose::Keyless, environment)
+        }) = resolve_for(ResolvePurpose::Keyless, environment)
         else {
             return resolve(environment);
         };
@@ -44,7 +45,7 @@ impl Config {
                 let mut environment = environment.clone();
                 environment.insert(JOIN.name().to_owned(), token.encode().to_string());
                 let mut config = resolve_for(purpose, &environment)?;
-                config.credit_stored_line(&file);
+                config.attribute_to_stored_line(&file);
                 config
             }
             Ok(Some(_)) => resolve(environment)?,
@@ -71,7 +72,7 @@ impl Config {
     }
 
     /// Names the file as the origin of the line, and of the settings that it implies.
-    fn credit_stored_line(&mut self, file: &str) {
+    fn attribute_to_stored_line(&mut self, file: &str) {
         let of_line = ValueOrigin::Variable(JOIN.name().to_owned());
         for setting in self
             .settings
@@ -85,7 +86,7 @@ impl Config {
 
 #[cfg(test)]
 mod tests {
-    use cluster_state::join::seeds::LineSource;
+    use cluster_state::join::seeds::JoinLineSource;
 
     use super::*;
 
@@ -108,7 +109,7 @@ mod tests {
             .iter()
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         Config::resolve_with_line(
-            Purpose::Agent,
+            ResolvePurpose::Agent,
             &Flags::new(),
             &variables.collect(),
             "h1",
@@ -121,12 +122,12 @@ mod tests {
     fn stored_line_applies_unless_the_settings_have_a_key() {
         let stored = |_: &Path| Ok(Some(line("stored")));
         let config = resolve(&[("SIDECAR_PRIVATE", "true")], &stored).unwrap();
-        assert_eq!(config.line_source(), Some(LineSource::Stored));
+        assert_eq!(config.line_source(), Some(JoinLineSource::Stored));
         let printed = "  * SIDECAR_CLUSTER_NAME: stored (/var/lib/sidecar/join-line.json)";
         assert!(config.lines().contains(&printed.to_owned()));
 
         let config = resolve(&[("SIDECAR_JOIN", &line("set").encode())], &stored).unwrap();
-        assert_eq!(config.line_source(), Some(LineSource::Setting));
+        assert_eq!(config.line_source(), Some(JoinLineSource::Setting));
         assert_eq!(
             (&*config.cluster_name, config.has_stored_line),
             ("set", true)

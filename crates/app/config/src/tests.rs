@@ -1,6 +1,6 @@
 use std::net::Ipv4Addr;
 
-use discovery::{SourceName, docker::Encryption, kubernetes::Access};
+use discovery::{SourceName, docker::Encryption, kubernetes::ApiAccess};
 use drivers::haproxy::{HaproxyMode, HaproxyPools};
 use expect_test::expect;
 
@@ -39,7 +39,7 @@ fn empty_environment_yields_the_defaults() {
         (15, "builtin")
     );
     assert_eq!((config.dns.bind, config.dns.ttl), (None, 1));
-    assert!(config.warnings.is_empty() && config.chosen().is_empty());
+    assert!(config.warnings.is_empty() && config.non_default_assignments().is_empty());
     assert_eq!(config.settings.len(), VARIABLES.len(), "each row is read");
     expect![[r#"EnvoyConfig { use_grpc_api: true, grpc_port: 7776, bind_ip: None, use_hostnames: false, settings_file: None, admin: Some("127.0.0.1:9901") }"#]].assert_eq(&format!("{:?}", config.envoy));
     expect![[r#"GossipSecurity { keys: None, verify_incoming: true, verify_outgoing: true, is_private: false, label: "", allow_from: [] }"#]].assert_eq(&format!("{:?}", config.gossip_security));
@@ -124,7 +124,7 @@ fn private_traffic_needs_a_gossip_key() {
     let mistyped = error(&[private, ("SIDECAR_JOIN", "mistyped")]);
     assert_eq!(mistyped.name, "SIDECAR_JOIN");
     let variables = environment(&[private]);
-    Config::resolve_for(Purpose::Keyless, &Flags::new(), &variables, "box").unwrap();
+    Config::resolve_for(ResolvePurpose::Keyless, &Flags::new(), &variables, "box").unwrap();
 }
 
 #[test]
@@ -452,7 +452,7 @@ fn go_sidecars_short_variable_names_are_supported() {
     assert_eq!(kubernetes.namespace.as_deref(), Some("shop"));
     assert!(kubernetes.all_nodes && kubernetes.hold.is_none());
     assert!(
-        matches!(&kubernetes.access, Access::Account { directory, .. } if directory == "/creds")
+        matches!(&kubernetes.access, ApiAccess::Account { directory, .. } if directory == "/creds")
     );
 }
 
@@ -491,7 +491,11 @@ fn passwords_in_urls_are_never_printed() {
     ];
     let assert_hidden = |name: &str, url: &str| {
         let printed = match resolve(&[(name, url)]) {
-            Ok(config) => format!("{config:?}{:?}{}", config.lines(), config.chosen()),
+            Ok(config) => format!(
+                "{config:?}{:?}{}",
+                config.lines(),
+                config.non_default_assignments()
+            ),
             Err(errors) => format!("{errors:?}"),
         };
         let is_hidden = !printed.contains("secret@") && !printed.contains(":secret");
@@ -519,7 +523,7 @@ fn non_default_settings_are_one_line_without_secrets() {
         ("SIDECAR_GOSSIP_KEY", KEY_3),
     ]);
     let expected = r"SIDECAR_SEEDS='10.0.0.1 10.0.0.2' SIDECAR_CLUSTER_NAME='it'\''s' SIDECAR_GOSSIP_KEY='(hidden)'";
-    assert_eq!(config.chosen(), expected);
+    assert_eq!(config.non_default_assignments(), expected);
 }
 
 #[test]
@@ -544,7 +548,9 @@ fn comment_in_any_value_is_refused_or_reported() {
             variable.name
         );
         let is_repeated = messages.concat().contains("production");
-        assert!(!(is_repeated && sys::programs::command::SECRETS.contains(&variable.name)));
+        assert!(
+            !(is_repeated && sys::subprocess::command::SECRET_VARIABLES.contains(&variable.name))
+        );
     }
 }
 

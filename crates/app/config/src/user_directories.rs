@@ -14,10 +14,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use drivers::{haproxy::HaproxyMode, kinds::Kind};
+use drivers::{haproxy::HaproxyMode, kinds::DataPlaneKind};
 use keys::store::{join_line_file::LINE_FILE, state_files::KEYS_FILE};
 use net::bind_address;
-use problem::shell_word;
+use problem::shell_quote;
 use sys::files::private_directory::{self, DirectoryError};
 
 use super::{
@@ -75,11 +75,11 @@ impl UserDirectories {
         let Candidates {
             mut state,
             mut haproxy,
-        } = Candidates::of(&config, environment);
+        } = Candidates::from_config(&config, environment);
         let default = Path::new(STATE_DIR.variable.default);
         state.retain(|own| {
             private_directory::is_unwritable(default)
-                && ReadableState::of(default).yields_to(ReadableState::of(own))
+                && ReadableState::inspect(default).yields_to(ReadableState::inspect(own))
         });
         haproxy.retain(|_| private_directory::is_unwritable(&config.haproxy.dir));
         let mut found = Self::default();
@@ -94,7 +94,7 @@ impl UserDirectories {
         candidates.into_iter().find(|path| {
             let existing = private_directory::exists(path);
             if let Err(error) = &existing {
-                self.warnings.push(rejection(variable, path, error));
+                self.warnings.push(rejection_warning(variable, path, error));
             }
             existing.is_ok() && private_directory::has_usable_parent(path)
         })
@@ -112,7 +112,9 @@ impl UserDirectories {
             match private_directory::lock(path) {
                 Ok(lock) => locks.push(lock),
                 Err(error) => {
-                    locked.warnings.push(rejection(variable, path, &error));
+                    locked
+                        .warnings
+                        .push(rejection_warning(variable, path, &error));
                     *directory = None;
                 }
             }
@@ -124,13 +126,13 @@ impl UserDirectories {
     /// If the default directory exists, the user probably means root's agent, and a new key would
     /// create a second cluster.
     pub fn may_hold_keys(&self) -> bool {
-        let has_keys = |path: &PathBuf| ReadableState::of(path) == ReadableState::Keys;
+        let has_keys = |path: &PathBuf| ReadableState::inspect(path) == ReadableState::Keys;
         self.state.as_ref().is_some_and(has_keys) || !Path::new(STATE_DIR.variable.default).exists()
     }
 }
 
 impl Candidates {
-    fn of(config: &Config, environment: &BTreeMap<String, String>) -> Self {
+    fn from_config(config: &Config, environment: &BTreeMap<String, String>) -> Self {
         let mut candidates = Self::default();
         let (port, state_home) = (config.gossip_bind.port(), state_home(environment));
         if config.is_unset(STATE_DIR.name()) {
@@ -140,10 +142,11 @@ impl Candidates {
                 .extend(state_home.iter().map(|base| base.join(&name)));
         }
         let uses_haproxy_dir =
-            config.proxy == Kind::Haproxy && config.haproxy.mode == HaproxyMode::Runtime;
+            config.proxy == DataPlaneKind::Haproxy && config.haproxy.mode == HaproxyMode::Runtime;
         if uses_haproxy_dir && config.is_unset(HAPROXY_DIR.name()) {
             // Only systemd login sessions have a runtime directory.
-            let runtime = base(environment, "XDG_RUNTIME_DIR").map(|base| base.join("sidecar"));
+            let runtime =
+                base_directory(environment, "XDG_RUNTIME_DIR").map(|base| base.join("sidecar"));
             let (bases, name) = (runtime.iter().chain(&state_home), format!("haproxy-{port}"));
             candidates
                 .haproxy
@@ -154,7 +157,7 @@ impl Candidates {
 }
 
 impl ReadableState {
-    fn of(directory: &Path) -> Self {
+    fn inspect(directory: &Path) -> Self {
         let is_readable = |path: &PathBuf| File::open(path).is_ok();
         if [LINE_FILE, KEYS_FILE]
             .iter()
@@ -217,7 +220,7 @@ impl Config {
     }
 
     /// Returns the loopback address, if the agent cannot add `bind_ip` and does not need it.
-    pub fn substitute_for(&self, bind_ip: IpAddr) -> Option<IpAddr> {
+    pub fn loopback_fallback(&self, bind_ip: IpAddr) -> Option<IpAddr> {
         (self.accepts_loopback() && !bind_address::is_available(bind_ip))
             .then(|| bind_address::loopback(bind_ip))
     }
@@ -231,9 +234,9 @@ impl Config {
 
 /// Returns sidecar's directory below the user's XDG state directory.
 pub fn state_home(environment: &BTreeMap<String, String>) -> Option<PathBuf> {
-    let in_home = || Some(base(environment, "HOME")?.join(".local/state"));
+    let in_home = || Some(base_directory(environment, "HOME")?.join(".local/state"));
     Some(
-        base(environment, "XDG_STATE_HOME")
+        base_directory(environment, "XDG_STATE_HOME")
             .or_else(in_home)?
             .join("sidecar"),
     )
@@ -241,16 +244,17 @@ pub fn state_home(environment: &BTreeMap<String, String>) -> Option<PathBuf> {
 
 /// Returns the base directory in variable `name`. The XDG specification ignores relative paths, and
 /// the path must also be valid as a setting, because commands receive it as one.
-fn base(environment: &BTreeMap<String, String>, name: &str) -> Option<PathBuf> {
+fn base_directory(environment: &BTreeMap<String, String>, name: &str) -> Option<PathBuf> {
     let path = environment.get(name)?;
-    let is_valid = path.starts_with('/') && ConfigError::of_odd_character(name, path).is_none();
+    let is_valid =
+        path.starts_with('/') && ConfigError::for_invalid_character(name, path).is_none();
     is_valid.then(|| path.into())
 }
 
-fn rejection(variable: &str, path: &Path, error: &DirectoryError) -> String {
+fn rejection_warning(variable: &str, path: &Path, error: &DirectoryError) -> String {
     let path = path.to_string_lossy();
     let remedy = match error {
-        DirectoryError::Mode(_) => format!("run `chmod 700 {}`", shell_word(&path)),
+        DirectoryError::Mode(_) => format!("run `chmod 700 {}`", shell_quote(&path)),
         _ => format!("set {variable} to another directory"),
     };
     format!("{path} is not used as {variable}: {error}; {remedy}, and restart the agent")
@@ -265,7 +269,7 @@ mod tests {
     const HAPROXY: (&str, &str) = ("SIDECAR_PROXY", "haproxy");
 
     fn candidates(variables: &[(&str, &str)]) -> Vec<String> {
-        let found = Candidates::of(&config(variables), &environment(variables));
+        let found = Candidates::from_config(&config(variables), &environment(variables));
         let paths = found.state.iter().chain(&found.haproxy);
         paths.map(|path| path.display().to_string()).collect()
     }
@@ -339,7 +343,7 @@ mod tests {
         assert_eq!(set.haproxy.dir, Path::new("/set"));
         let printed = "  * SIDECAR_STATE_DIR: /own/state (default without root)";
         assert!(set.lines().contains(&printed.to_owned()));
-        assert_eq!(set.chosen(), "SIDECAR_HAPROXY_DIR=/set");
+        assert_eq!(set.non_default_assignments(), "SIDECAR_HAPROXY_DIR=/set");
     }
 
     #[test]

@@ -12,12 +12,12 @@ use api::api_tokens::{self, Tokens};
 use discovery::SourceName;
 use drivers::{
     haproxy::{HaproxyMode, HaproxyPools},
-    kinds::Kind,
+    kinds::DataPlaneKind,
 };
 use keys::token::JoinToken;
 use memberlist::{CLUSTER_NAME_BYTES_MAX, Keyring, Subnet, wire::LABEL_BYTES_MAX};
 use net::connector::Address;
-use proxy::client_acl::NamedClient;
+use proxy::client_acl::AllowedClient;
 use tracing::Level;
 
 use super::{
@@ -42,21 +42,21 @@ table! {
     SEEDS: Vec<HostPort> = row("SIDECAR_SEEDS", "", seeds)
         .flag(2, Some('c'), "cluster-ip", Many("HOST[:PORT]"), "Host to join; may be repeated")
         .help("Hosts to join, by IP or name with an optional port; one reachable host is enough");
-    CLUSTER_NAME: String = row("SIDECAR_CLUSTER_NAME", "default", |text| limited(text, CLUSTER_NAME_BYTES_MAX))
+    CLUSTER_NAME: String = row("SIDECAR_CLUSTER_NAME", "default", |text| bounded_string(text, CLUSTER_NAME_BYTES_MAX))
         .flag(3, Some('n'), "cluster-name", One("NAME"), "Name of the cluster")
         .help("Name of the cluster; agents with a different name are rejected");
     NODE_NAME: Option<String> = row("SIDECAR_NODE_NAME", "", |text| unless_empty(text, node_name))
         .help("Name of this host in the cluster; the hostname if empty");
-    ZONE: String = row("SIDECAR_ZONE", "", place)
+    ZONE: String = row("SIDECAR_ZONE", "", locality_name)
         .help("Availability zone of this host, for services with the label Locality");
-    REGION: String = row("SIDECAR_REGION", "", place)
+    REGION: String = row("SIDECAR_REGION", "", locality_name)
         .help("Region of this host, a group of zones");
     ADVERTISE_IP: Option<IpAddr> = row("SIDECAR_ADVERTISE_IP", "", advertised_ip)
         .flag(1, Some('a'), "advertise-ip", One("IP"), "Address at which other hosts reach this one")
         .help("Address at which other hosts reach this one; if not set, the address on the route to the seeds, \
                updated when it changes");
     EXCLUDE_IPS: Vec<IpAddr> = row("SIDECAR_EXCLUDE_IPS", "192.168.168.168",
-        |text| list(text, "IP addresses", standard))
+        |text| list(text, "IP addresses", from_str))
         .help("Addresses that are never selected automatically as the advertised address");
     BIND_PORT: u16 = row("SIDECAR_BIND_PORT", "7946", port)
         .help("Gossip port, UDP and TCP, bound and advertised");
@@ -68,17 +68,17 @@ table! {
                `sidecar keygen` generates a key");
     GOSSIP_KEY_FILE: Option<PathBuf> = row("SIDECAR_GOSSIP_KEY_FILE", "", secret_path)
         .help("File with these keys instead, one per line; reloaded when it changes");
-    GOSSIP_VERIFY_INCOMING: bool = row("SIDECAR_GOSSIP_VERIFY_INCOMING", "true", switch)
+    GOSSIP_VERIFY_INCOMING: bool = row("SIDECAR_GOSSIP_VERIFY_INCOMING", "true", boolean)
         .help("With keys, reject gossip in plain text; set false while you add keys to a running cluster");
-    GOSSIP_VERIFY_OUTGOING: bool = row("SIDECAR_GOSSIP_VERIFY_OUTGOING", "true", switch)
+    GOSSIP_VERIFY_OUTGOING: bool = row("SIDECAR_GOSSIP_VERIFY_OUTGOING", "true", boolean)
         .help("With keys, encrypt outgoing gossip; set false while you add keys to a running cluster");
-    PRIVATE: bool = row("SIDECAR_PRIVATE", "false", switch)
+    PRIVATE: bool = row("SIDECAR_PRIVATE", "false", boolean)
         .help("Tunnel all traffic between hosts, even to published ports; needs a gossip key. Defaults to true with a \
                join line from `sidecar join-token --private`");
-    PRIVATE_CLIENTS: Vec<NamedClient> = row("SIDECAR_PRIVATE_CLIENTS", "", named_clients)
+    PRIVATE_CLIENTS: Vec<AllowedClient> = row("SIDECAR_PRIVATE_CLIENTS", "", named_clients)
         .help("Interfaces (`virbr0`, `tap*`) and networks whose clients may use private services, besides this host \
                and its containers");
-    GOSSIP_LABEL: String = row("SIDECAR_GOSSIP_LABEL", "", |text| limited(text, LABEL_BYTES_MAX))
+    GOSSIP_LABEL: String = row("SIDECAR_GOSSIP_LABEL", "", |text| bounded_string(text, LABEL_BYTES_MAX))
         .help("Label that prefixes gossip messages; messages with another label are ignored. Not supported by Go \
                Sidecar");
     GOSSIP_ALLOW: Vec<Subnet> = row("SIDECAR_GOSSIP_ALLOW", "", subnets)
@@ -87,12 +87,12 @@ table! {
     HTTP_BIND: SocketAddr = row("SIDECAR_HTTP_BIND", "0.0.0.0:7777",
         |text| one(text, "IP:PORT of this host", unicast_socket))
         .help("Address and port of the HTTP API and web UI");
-    API_TOKEN: Option<Tokens> = row("SIDECAR_API_TOKEN", "", |text| optional(text, api_tokens::EXPECTED, Tokens::one))
+    API_TOKEN: Option<Tokens> = row("SIDECAR_API_TOKEN", "", |text| optional(text, api_tokens::EXPECTED, Tokens::single))
         .help("Token that allows other hosts to drain and undrain instances (`Authorization: Bearer`); without one, \
                only this host can");
     API_TOKEN_FILE: Option<PathBuf> = row("SIDECAR_API_TOKEN_FILE", "", secret_path)
         .help("File with such tokens instead, one per line; reloaded when it changes");
-    API_TOKEN_READS: bool = row("SIDECAR_API_TOKEN_READS", "false", switch)
+    API_TOKEN_READS: bool = row("SIDECAR_API_TOKEN_READS", "false", boolean)
         .help("Require a token from other hosts for everything except /health and /ready");
     API_HOSTS: Vec<String> = row("SIDECAR_API_HOSTS", "", api_hosts)
         .help("Additional hostnames at which this host's web UI and /api/v2 can be requested, such as \
@@ -104,7 +104,7 @@ table! {
     UI_DIR: Option<PathBuf> = row("SIDECAR_UI_DIR", "", absolute_path)
         .help("Directory with files that replace those of the web UI, such as \
                style.css; none if empty");
-    PROFILER: bool = row("SIDECAR_PROFILER", "false", switch)
+    PROFILER: bool = row("SIDECAR_PROFILER", "false", boolean)
         .flag(7, Some('p'), "cpuprofile", Nothing, "Enable the profiler (SIDECAR_PROFILER)")
         .help("Enable /debug/pprof/profile, the CPU profile of agent and proxy, for local clients and clients with a \
                token");
@@ -117,7 +117,7 @@ table! {
         .flag(5, None, "bind-ip", One("IP"), "Well-known address of the services")
         .help("Well-known address of the services, added to the loopback interface if no interface has it; empty for \
                all addresses");
-    PROXY: Kind = row("SIDECAR_PROXY", "builtin", data_plane)
+    PROXY: DataPlaneKind = row("SIDECAR_PROXY", "builtin", data_plane)
         .help("Data plane: builtin, kernel (the kernel for services in mode tcp and UDP ports, builtin for the rest), \
                haproxy, envoy (an Envoy that you run, configured by xDS), or none. Defaults to haproxy if \
                HAPROXY_TEMPLATE_FILE, _CONFIG_FILE, _PID_FILE, _RELOAD_COMMAND or _VERIFY_COMMAND is set");
@@ -132,7 +132,7 @@ table! {
     PROXY_ACCESS_LOG: Option<PathBuf> = row("SIDECAR_PROXY_ACCESS_LOG", "", absolute_path)
         .help("Access log of the built-in proxy: a file with one JSON object per line for each request in mode http \
                or ws; none if empty");
-    HAPROXY_DISABLE: bool = row("HAPROXY_DISABLE", "false", switch)
+    HAPROXY_DISABLE: bool = row("HAPROXY_DISABLE", "false", boolean)
         .help("Make SIDECAR_PROXY default to none, or to envoy if an ENVOY_* variable is set");
     HAPROXY_MODE: Option<HaproxyMode> = row("SIDECAR_HAPROXY_MODE", "auto", haproxy_mode)
         .help("How HAProxy is controlled: classic (configuration file and reloads), runtime (admin socket), or auto \
@@ -162,7 +162,7 @@ table! {
     HAPROXY_GROUP: String = row("HAPROXY_GROUP", "", word)
         .companion("HAPROXY_API_HAPROXY_GROUP")
         .help("Group HAProxy runs as");
-    HAPROXY_USE_HOSTNAMES: bool = row("HAPROXY_USE_HOSTNAMES", "false", switch)
+    HAPROXY_USE_HOSTNAMES: bool = row("HAPROXY_USE_HOSTNAMES", "false", boolean)
         .companion("HAPROXY_API_HAPROXY_USEHOSTNAMES")
         .help("Classic: use hostnames instead of addresses for endpoints");
     HAPROXY_BINARY: String = row("SIDECAR_HAPROXY_BINARY", "haproxy", word)
@@ -178,14 +178,14 @@ table! {
     HAPROXY_POOLS: HaproxyPools = row("SIDECAR_HAPROXY_POOLS", "512,512",
         |text| one(text, "two numbers from 0 to 8192, HTTP,TCP, not both 0", pools))
         .help("Runtime: maximum numbers of services, first for modes http and ws, then for mode tcp");
-    ENVOY_USE_GRPC_API: bool = row("ENVOY_USE_GRPC_API", "true", switch)
+    ENVOY_USE_GRPC_API: bool = row("ENVOY_USE_GRPC_API", "true", boolean)
         .help("Serve xDS v3 for an Envoy on this host, with any data plane");
     ENVOY_GRPC_PORT: u16 = row("ENVOY_GRPC_PORT", "7776", port)
         .help("Port of the xDS server, on 127.0.0.1");
     ENVOY_BIND_IP: Option<IpAddr> = row("ENVOY_BIND_IP", "",
         |text| optional(text, "an IP address of this host", unicast))
         .help("Address of Envoy's listeners; that of SIDECAR_BIND_IP if empty");
-    ENVOY_USE_HOSTNAMES: bool = row("ENVOY_USE_HOSTNAMES", "false", switch)
+    ENVOY_USE_HOSTNAMES: bool = row("ENVOY_USE_HOSTNAMES", "false", boolean)
         .help("Resolve the endpoints' hostnames for Envoy, instead of using their announced addresses");
     ENVOY_SETTINGS_FILE: Option<PathBuf> = row("SIDECAR_ENVOY_SETTINGS_FILE", "", optional_text)
         .help("JSON file with limits and timeouts of services for Envoy, reloaded when it changes; none if empty");
@@ -194,7 +194,7 @@ table! {
         .help("Envoy's administration interface, HOST:PORT, from which the agent reads traffic figures; \
                empty for none");
     DNS_BIND: Option<SocketAddr> = row("SIDECAR_DNS_BIND", "",
-        |text| optional(text, "IP:PORT such as 192.168.168.168:53, or nothing", standard))
+        |text| optional(text, "IP:PORT such as 192.168.168.168:53, or nothing", from_str))
         .help("Address and port of the DNS server for names such as NAME.service.sidecar, for example \
                192.168.168.168:53; none if empty");
     DNS_TTL: u32 = row("SIDECAR_DNS_TTL", "1s", |text| one(text, "whole seconds from 0 to 60s", ttl))
@@ -238,7 +238,7 @@ table! {
     K8S_CREDS_PATH: PathBuf = row("K8S_CREDS_PATH", "/var/run/secrets/kubernetes.io/serviceaccount", any_text)
         .fallbacks(&["CREDS_PATH"])
         .help("Directory with token and ca.crt of a service account, reloaded when they change");
-    K8S_ANNOUNCE_ALL_NODES: bool = row("K8S_ANNOUNCE_ALL_NODES", "false", switch)
+    K8S_ANNOUNCE_ALL_NODES: bool = row("K8S_ANNOUNCE_ALL_NODES", "false", boolean)
         .fallbacks(&["ANNOUNCE_ALL_NODES"])
         .help("Announce the pods of all nodes instead of only this one");
     KUBECONFIG: Option<PathBuf> = row("SIDECAR_KUBECONFIG", "", optional_text)
@@ -249,7 +249,7 @@ table! {
         .help("File with services that run without Docker");
     LISTENERS_URLS: Vec<String> = row("LISTENERS_URLS", "", urls)
         .help("Webhook URLs that receive every service change by POST, with the whole state");
-    LEAVE_ON_STOP: bool = row("SIDECAR_LEAVE_ON_STOP", "true", switch)
+    LEAVE_ON_STOP: bool = row("SIDECAR_LEAVE_ON_STOP", "true", boolean)
         .help("Deregister this host's services on SIGTERM and SIGINT. With false, they stay registered as on SIGUSR1, \
                for a quick restart of the agent");
     DEFAULT_CHECK_ENDPOINT: String = row("SIDECAR_DEFAULT_CHECK_ENDPOINT", "/version", any_text)

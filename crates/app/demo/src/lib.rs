@@ -4,11 +4,11 @@
 //! Needs no root and no Docker: the agents live on 127.0.0.1, .2 and .3 and announce services from
 //! static files. Everything is this same binary, run as child processes that end with the demo.
 
+mod demo_processes;
 mod follow;
-mod lab;
+mod load_generator;
 mod observer;
 pub mod sample_service;
-mod visitors;
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ use sys::process::signals::Signals;
 use tokio::sync::mpsc;
 
 use self::{
-    lab::{DemoProcesses, HOSTS, api_address, node_name},
+    demo_processes::{DemoProcesses, HOSTS, api_address, node_name},
     observer::{AgentReport, Observer},
 };
 
@@ -43,14 +43,14 @@ pub async fn run() -> anyhow::Result<()> {
         sys::task::spawn(follow::run(agent, api_address(host), reports_tx.clone()));
     }
     let mut observer = Observer::new(HOSTS.map(node_name).collect());
-    let served = visitors::wait_until_served();
+    let served = load_generator::wait_until_served();
     tokio::pin!(served);
     let mut is_introduced = false;
     let mut check_timer = tokio::time::interval(CHECK_INTERVAL);
     loop {
         let are_all_alive = observer.all_alive() == Some(DemoProcesses::instances());
         let lines = tokio::select! {
-            _ = signals.stop() => break,
+            _ = signals.wait_for_stop() => break,
             _ = hangups_rx.changed() => break,
             Some(AgentReport { agent, at, seen }) = reports_rx.recv() => {
                 let lines = observer.record(agent, at, seen);
@@ -61,7 +61,7 @@ pub async fn run() -> anyhow::Result<()> {
             // Earlier requests would fail, and the page would show them as errors of the services.
             () = &mut served, if are_all_alive && !is_introduced => {
                 is_introduced = true;
-                visitors::start();
+                load_generator::start();
                 print(&processes.introduction()?);
                 vec!["every host knows all instances and serves all services".to_owned()]
             }

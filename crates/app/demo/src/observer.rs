@@ -113,8 +113,8 @@ impl Observer {
         });
         let lines = completed.map(|(key, PendingChange { name, to, first })| {
             let from = self.agreed.insert(key.clone(), to);
-            let from = from.map_or_else(|| "new".to_owned(), word);
-            let to = word(to);
+            let from = from.map_or_else(|| "new".to_owned(), status_label);
+            let to = status_label(to);
             let (host, took) = (
                 key.0,
                 at.saturating_duration_since(first).as_secs_f64() * 1000.0,
@@ -126,8 +126,8 @@ impl Observer {
 }
 
 /// Returns the label of a status. In the demo, instances stop only together with their hosts.
-fn word(status: Status) -> String {
-    InstanceStatus::from(status).shown(true).to_owned()
+fn status_label(status: Status) -> String {
+    InstanceStatus::from(status).display_name(true).to_owned()
 }
 
 #[cfg(test)]

@@ -74,7 +74,7 @@ pub async fn run(listen: SocketAddr, name: &str, calls: &[String]) -> anyhow::Re
     );
     tokio::select! {
         () = server => Ok(()),
-        _ = signals.stop() => Ok(()),
+        _ = signals.wait_for_stop() => Ok(()),
     }
 }
 

@@ -61,7 +61,7 @@ async fn update(Shared(api): Shared<Api>, body: Bytes) -> Response {
     });
     let post = match read.await.unwrap_or_else(|error| Err(error.into())) {
         Ok(post) => post,
-        Err(error) => return errors(&[error.to_string()]),
+        Err(error) => return error_response(&[error.to_string()]),
     };
     let outcome = api.mirror().apply_post(post);
     // If the channel is full, a notification is already pending.
@@ -85,7 +85,7 @@ async fn health(Shared(api): Shared<Api>) -> Response {
         troubles.push("Last attempted HAproxy config write failed!".to_owned());
     }
     if !troubles.is_empty() {
-        return errors(&troubles);
+        return error_response(&troubles);
     }
     let mirror = api.mirror();
     let document = json!({
@@ -100,11 +100,11 @@ async fn state(Shared(api): Shared<Api>) -> Response {
     let document = api.mirror().document().map(str::to_owned);
     match document {
         Some(document) => json_response(StatusCode::OK, document),
-        None => errors(&["No currently stored state".to_owned()]),
+        None => error_response(&["No currently stored state".to_owned()]),
     }
 }
 
-fn errors(errors: &[String]) -> Response {
+fn error_response(errors: &[String]) -> Response {
     let document = json!({ "errors": errors }).to_string();
     json_response(StatusCode::INTERNAL_SERVER_ERROR, document)
 }

@@ -112,7 +112,7 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
         publish_views(api.clone(), changes_rx, views_tx),
     );
 
-    let (bind, problem) = bind_address::for_plane(settings.bind_ip, "HAProxy");
+    let (bind, problem) = bind_address::prepare_for_plane(settings.bind_ip, "HAProxy");
     sys::task::spawn_in(&mut sources, bind_address::maintain(bind, problem));
     let reserved = vec![settings.http_bind.port()];
     sys::task::spawn_tracked(
@@ -127,7 +127,7 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
         shutdown.clone(),
     );
     sys::task::spawn_tracked(&tasks, server);
-    signals.stop().await;
+    signals.wait_for_stop().await;
     info!("stopping; HAProxy keeps running");
     shutdown.cancel();
     tasks.close();
@@ -162,7 +162,7 @@ async fn publish_views(
     mut changes_rx: mpsc::Receiver<()>,
     views_tx: watch::Sender<Arc<View>>,
 ) {
-    let mut deriver = RouteDeriver::of_host_at(Ipv4Addr::UNSPECIFIED.into());
+    let mut deriver = RouteDeriver::for_host_at(Ipv4Addr::UNSPECIFIED.into());
     let mut unpublished = Reporter::default();
     while changes_rx.recv().await.is_some() {
         unpublished.set(api.mirror().unpublished().map(UnpublishedPort::problem));
@@ -170,8 +170,8 @@ async fn publish_views(
             views_tx.send_replace(Arc::new(View {
                 routes: deriver.derive(&snapshot, &LocalHost::default()),
                 is_routing: true,
-                awaited: Vec::new(),
-                ..View::of(snapshot)
+                pending_steps: Vec::new(),
+                ..View::from_snapshot(snapshot)
             }));
         }
     }

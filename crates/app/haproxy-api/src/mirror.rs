@@ -5,10 +5,10 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
-use catalog::{Service, Snapshot, State, Timestamp, json};
+use catalog::{CatalogState, Service, Snapshot, Timestamp, json};
 use serde::Deserialize;
 use serde_json::{Value, value::RawValue};
-use sys::text::counted;
+use sys::text::pluralize;
 
 use super::unpublished::UnpublishedPort;
 
@@ -78,16 +78,16 @@ impl StateDocument {
     pub(super) fn read(text: &str, now: Instant) -> anyhow::Result<Self> {
         let head: StateHeader = sys::json::decode(text)?;
         let last_changed = head.last_changed.parse().unwrap_or(Timestamp::EPOCH);
-        let mut state = State::new(&head.hostname, &head.cluster_name);
+        let mut state = CatalogState::new(&head.hostname, &head.cluster_name);
         let records = json::decode_state(text.as_bytes())?;
         let (count, readable) = (records.len(), records.iter().flatten().count());
         if let (0, Some(Err(error))) = (readable, records.first()) {
-            anyhow::bail!("its {} cannot be read: {error}", counted(count, "record"));
+            anyhow::bail!("its {} cannot be read: {error}", pluralize(count, "record"));
         }
         let mut unpublished = BTreeSet::new();
         for record in records.into_iter().flatten() {
-            unpublished.extend(UnpublishedPort::of(&record));
-            add(&mut state, record, now);
+            unpublished.extend(UnpublishedPort::from_record(&record));
+            add_record(&mut state, record, now);
         }
         Ok(Self {
             text: text.to_owned(),
@@ -108,7 +108,7 @@ impl StateDocument {
 /// Adds a record to `state`, without its locality and private ports. The state document has no host
 /// localities and this process may run anywhere, so no instance is local and no private port is
 /// reachable.
-fn add(state: &mut State, mut record: Service, monotonic: Instant) {
+fn add_record(state: &mut CatalogState, mut record: Service, monotonic: Instant) {
     record.locality = None;
     if let Some(ports) = &mut record.ports {
         ports.retain(|port| !port.is_private());
@@ -186,10 +186,10 @@ impl StateMirror {
     pub(super) fn snapshot(&self) -> Option<Snapshot> {
         let mut snapshot = self.current.as_ref()?.snapshot.clone();
         if !self.subscribed.is_empty() {
-            let mut state = State::new(&snapshot.hostname, &snapshot.cluster_name);
+            let mut state = CatalogState::new(&snapshot.hostname, &snapshot.cluster_name);
             let subscribed = |service: &&Arc<Service>| self.subscribed.contains(&service.name);
             for service in snapshot.services().filter(subscribed) {
-                add(&mut state, (**service).clone(), Instant::now());
+                add_record(&mut state, (**service).clone(), Instant::now());
             }
             snapshot = state.snapshot().clone();
         }
@@ -256,7 +256,7 @@ mod tests {
     }
 
     fn served(mirror: &StateMirror) -> Vec<String> {
-        let routes = Routes::of(&mirror.snapshot().unwrap()).by_port;
+        let routes = Routes::from_snapshot(&mirror.snapshot().unwrap()).by_port;
         routes.values().map(|route| route.service.clone()).collect()
     }
 
@@ -304,7 +304,7 @@ mod tests {
         let mut mirror = StateMirror::new([]);
         let document = StateDocument::read(&near, Instant::now()).unwrap();
         mirror.apply_fetched(document, 0);
-        let routes = Routes::of(&mirror.snapshot().unwrap());
+        let routes = Routes::from_snapshot(&mirror.snapshot().unwrap());
         assert_eq!(routes.by_port[&9000].endpoints.len(), 2);
     }
 
@@ -313,7 +313,7 @@ mod tests {
         let text = state(1, &["web", "web"]).replace("9001", "9000");
         let text = text.replacen("\"Ports\"", "\"PrivatePorts\"", 1);
         let document = StateDocument::read(&text, Instant::now()).unwrap();
-        let route = &Routes::of(&document.snapshot).by_port[&9000];
+        let route = &Routes::from_snapshot(&document.snapshot).by_port[&9000];
         assert_eq!((route.endpoints.len(), route.needs_builtin()), (1, false));
     }
 

@@ -14,7 +14,7 @@ use anyhow::{anyhow, bail, ensure};
 use clap::Args;
 use config::{
     ConfigError, Flags, Reader,
-    parse::{level, one, optional, optional_text, standard},
+    parse::{from_str, level, one, optional, optional_text},
     row::{Row, row},
     variables as agent,
 };
@@ -34,10 +34,10 @@ const LEVEL_VARIABLE: &str = "HAPROXYAPI_LOGGING_LEVEL";
 const API_PORT: u16 = 7777;
 
 const BIND_IP: Row<IpAddr> = row("HAPROXY_API_HAPROXY_API_BIND_IP", "0.0.0.0", |text| {
-    one(text, "an IP address", standard)
+    one(text, "an IP address", from_str)
 });
 const BIND_PORT: Row<u16> = row("HAPROXY_API_HAPROXY_API_BIND_PORT", "7778", |text| {
-    one(text, "a port", standard)
+    one(text, "a port", from_str)
 });
 const LOGGING_LEVEL: Row<tracing::Level> =
     row("HAPROXY_API_HAPROXY_API_LOGGING_LEVEL", "info", level).fallbacks(&[LEVEL_VARIABLE]);
@@ -139,9 +139,10 @@ impl Settings {
         let own = environment.iter();
         let own =
             own.filter(|(name, _)| name.starts_with("HAPROXY_API_") || *name == LEVEL_VARIABLE);
-        let errors = own.filter_map(|(name, value)| ConfigError::of_odd_character(name, value));
+        let errors =
+            own.filter_map(|(name, value)| ConfigError::for_invalid_character(name, value));
         let errors: Vec<ConfigError> = errors.collect();
-        ensure!(errors.is_empty(), invalid(&errors));
+        ensure!(errors.is_empty(), combine_errors(&errors));
         let named = environment
             .get(FILE_VARIABLE)
             .filter(|path| !path.is_empty());
@@ -156,7 +157,7 @@ impl Settings {
     }
 }
 
-fn invalid(errors: &[ConfigError]) -> anyhow::Error {
+fn combine_errors(errors: &[ConfigError]) -> anyhow::Error {
     let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
     anyhow!(errors.join("; "))
 }
@@ -168,7 +169,7 @@ fn parse(text: &str) -> Result<ConfigFile, String> {
     toml::from_str(text).map_err(|error| {
         let before = error.span().and_then(|span| text.get(..span.start));
         let line = before.unwrap_or_default().split('\n').count();
-        format!("line {line}: {}", user_file::without_value(error.message()))
+        format!("line {line}: {}", user_file::redact_value(error.message()))
     })
 }
 
@@ -226,7 +227,7 @@ fn resolve(
         subscribe: subscribe.unwrap_or(sidecar.subscribe),
         warnings: reader.warnings,
     };
-    ensure!(reader.errors.is_empty(), invalid(&reader.errors));
+    ensure!(reader.errors.is_empty(), combine_errors(&reader.errors));
     Ok(settings)
 }
 

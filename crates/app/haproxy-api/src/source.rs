@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use net::http_client::{HeaderMap, HttpClient, HttpError, without_credentials};
 use problem::{Problem, Reporter};
-use sys::{backoff::Backoff, text::counted};
+use sys::{backoff::Backoff, text::pluralize};
 use tokio::{sync::mpsc, time::timeout};
 use tracing::{info, warn};
 
@@ -43,7 +43,7 @@ pub(super) enum FetchError {
     /// The agent has just restarted and knows fewer healthy instances than the current state has.
     #[error(
         "the agent has just restarted and knows only {healthy} of {}",
-        counted(.previous, "healthy instance")
+        pluralize(.previous, "healthy instance")
     )]
     Settling { healthy: usize, previous: usize },
 }
@@ -89,7 +89,7 @@ impl StateClient {
         let url = without_credentials(&self.url);
         let (status, bytes) = self
             .client
-            .get_document(&self.url, STATE_BYTES_MAX, FETCH_TIMEOUT)
+            .get_body(&self.url, STATE_BYTES_MAX, FETCH_TIMEOUT)
             .await?;
         if status != 200 {
             return Err(FetchError::Status { url, status });
@@ -144,7 +144,7 @@ impl StateClient {
                     }
                 }
             }
-            tokio::time::sleep_until(retries.delay()).await;
+            tokio::time::sleep_until(retries.next_deadline()).await;
         }
     }
 }
@@ -202,7 +202,7 @@ pub(super) async fn watch(
         reporter.set([Problem::warning("source", what)
             .because(trouble)
             .fix(remedy)]);
-        tokio::time::sleep_until(retries.delay()).await;
+        tokio::time::sleep_until(retries.next_deadline()).await;
     }
 }
 

@@ -15,7 +15,7 @@ pub(super) struct UnpublishedPort {
 
 impl UnpublishedPort {
     /// Returns the unpublished TCP service ports of an instance, if it should receive traffic.
-    pub(super) fn of(record: &Service) -> impl Iterator<Item = Self> {
+    pub(super) fn from_record(record: &Service) -> impl Iterator<Item = Self> {
         let ports = record.port_list().iter().filter(|port| {
             let is_served = port.service_port != 0 && port.protocol() == Some(Protocol::Tcp);
             record.is_alive() && is_served && port.is_private()
@@ -24,7 +24,7 @@ impl UnpublishedPort {
             service: record.name.clone(),
             hostname: record.hostname.clone(),
             service_port: port.service_port,
-            port: PrivatePort::at(&port.ip, port.port),
+            port: PrivatePort::classify(&port.ip, port.port),
         })
     }
 

@@ -72,9 +72,9 @@ impl AddressChange {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Access, service::tests::service};
+    use crate::{PortAccess, service::tests::service};
 
-    fn at(ip: &str, status: Status, access: Access) -> Service {
+    fn at(ip: &str, status: Status, access: PortAccess) -> Service {
         let mut record = service("a", "1", 1, status);
         let port = &mut record.ports.as_mut().unwrap()[0];
         (port.ip, port.port, port.service_port, port.access) = (ip.into(), 5432, 10_432, access);
@@ -83,24 +83,27 @@ mod tests {
 
     #[test]
     fn only_public_ports_of_a_running_instance_change_their_address() {
-        let before = at("10.0.0.1", Status::Alive, Access::Public);
+        let before = at("10.0.0.1", Status::Alive, PortAccess::Public);
         let changes = |after| AddressChange::between(&before, &after);
         let expected = AddressChange {
             from: "10.0.0.1:5432".into(),
             to: "[fd00::2]:5432".into(),
         };
         assert_eq!(
-            changes(at("fd00::2", Status::Draining, Access::Public)),
+            changes(at("fd00::2", Status::Draining, PortAccess::Public)),
             [expected]
         );
         assert_eq!(
-            changes(at("10.0.0.1", Status::Unhealthy, Access::Public)),
+            changes(at("10.0.0.1", Status::Unhealthy, PortAccess::Public)),
             []
         );
         assert_eq!(
-            changes(at("10.0.0.2", Status::Tombstone, Access::Public)),
+            changes(at("10.0.0.2", Status::Tombstone, PortAccess::Public)),
             []
         );
-        assert_eq!(changes(at("10.0.0.2", Status::Alive, Access::Tunnel)), []);
+        assert_eq!(
+            changes(at("10.0.0.2", Status::Alive, PortAccess::Tunnel)),
+            []
+        );
     }
 }

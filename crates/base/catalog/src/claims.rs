@@ -25,7 +25,7 @@ pub struct PortClaim {
 
 impl PortClaim {
     /// Returns the claim of a port of `record`; `None` without a ServicePort, or for an unknown protocol or mode.
-    pub fn of(record: &Service, port: &Port) -> Option<Self> {
+    pub fn from_port(record: &Service, port: &Port) -> Option<Self> {
         let protocol = port.protocol().filter(|_| port.service_port != 0)?;
         let mode = match protocol {
             Protocol::Tcp => Some(record.mode()?),
@@ -41,15 +41,15 @@ impl PortClaim {
 
     /// Whether the claims conflict, so that only one can be routed: two services claim the same
     /// port, or one service uses two modes.
-    pub fn is_rival_of(&self, other: &Self) -> bool {
+    pub fn conflicts_with(&self, other: &Self) -> bool {
         match self.service == other.service {
             true => matches!((self.mode, other.mode), (Some(one), Some(other)) if one != other),
-            false => self.has_port_of(other),
+            false => self.has_same_port(other),
         }
     }
 
     /// Whether both are for the same port.
-    pub fn has_port_of(&self, other: &Self) -> bool {
+    pub fn has_same_port(&self, other: &Self) -> bool {
         (self.protocol, self.port) == (other.protocol, other.port)
     }
 
@@ -105,7 +105,7 @@ impl ClaimIndex {
                 self.update_group(Claimants::InProject(record.name.clone()), &key, step);
             }
             for port in record.port_list() {
-                let Some(claim) = PortClaim::of(record, port) else {
+                let Some(claim) = PortClaim::from_port(record, port) else {
                     continue;
                 };
                 let of_port = match port.claim_state {
@@ -116,9 +116,9 @@ impl ClaimIndex {
                     self.update_group(group, &key, step);
                 }
                 if let Some(mode) = claim.mode {
-                    count(&mut self.modes, (claim.service.clone(), mode), step);
+                    adjust_count(&mut self.modes, (claim.service.clone(), mode), step);
                 }
-                count(&mut self.claims, claim, step);
+                adjust_count(&mut self.claims, claim, step);
             }
         }
     }
@@ -142,20 +142,20 @@ impl ClaimIndex {
     }
 
     /// Whether an existing instance has a conflicting claim, in any state.
-    pub(crate) fn has_rival(&self, claim: &PortClaim) -> bool {
+    pub(crate) fn has_conflict(&self, claim: &PortClaim) -> bool {
         let claims = self.claims.range(claim.first_of_port()..);
-        let mut of_port = claims.take_while(|(other, _)| other.has_port_of(claim));
+        let mut of_port = claims.take_while(|(other, _)| other.has_same_port(claim));
         // The default mode sorts first, so the range starts there.
         let modes = self
             .modes
             .range((claim.service.clone(), ProxyMode::default())..);
         let mut of_service = modes.take_while(|((service, _), _)| *service == claim.service);
-        of_port.any(|(other, _)| other.is_rival_of(claim))
+        of_port.any(|(other, _)| other.conflicts_with(claim))
             || of_service.any(|((_, mode), _)| claim.mode.is_some_and(|own| own != *mode))
     }
 }
 
-fn count<Key: Ord>(counts: &mut RedBlackTreeMapSync<Key, usize>, key: Key, step: isize) {
+fn adjust_count<Key: Ord>(counts: &mut RedBlackTreeMapSync<Key, usize>, key: Key, step: isize) {
     let before = counts.get(&key).copied().unwrap_or_default();
     match before.saturating_add_signed(step) {
         0 => drop(counts.remove_mut(&key)),
@@ -172,7 +172,7 @@ mod tests {
     fn claimant_follows_its_claim_state_and_its_end() {
         let holder = service("a", "1", 1, Status::Alive);
         let waiting = holder.clone().with_claim_state(ClaimState::Waiting);
-        let claim = PortClaim::of(&holder, &holder.port_list()[0]).unwrap();
+        let claim = PortClaim::from_port(&holder, &holder.port_list()[0]).unwrap();
         let groups = [
             Claimants::OfService(claim.service),
             Claimants::Holding(claim.protocol, claim.port),
@@ -193,7 +193,7 @@ mod tests {
     #[test]
     fn claim_has_a_rival_while_another_service_or_mode_exists() {
         let web = service("a", "1", 1, Status::Alive);
-        let claim = PortClaim::of(&web, &web.port_list()[0]).unwrap();
+        let claim = PortClaim::from_port(&web, &web.port_list()[0]).unwrap();
         let (mut other_service, mut other_mode) = (web.clone(), web.clone());
         other_service.name = "wiki".into();
         other_mode.proxy_mode = "tcp".into();
@@ -201,17 +201,17 @@ mod tests {
         for rival in [other_service, other_mode] {
             let mut index = ClaimIndex::default();
             index.replace(None, Some(&web));
-            assert!(!index.has_rival(&claim));
+            assert!(!index.has_conflict(&claim));
             index.replace(None, Some(&rival));
             index.replace(None, Some(&rival));
             index.replace(Some(&rival), None);
-            assert!(index.has_rival(&claim));
+            assert!(index.has_conflict(&claim));
             let gone = Service {
                 status: Status::Tombstone,
                 ..rival.clone()
             };
             index.replace(Some(&rival), Some(&gone));
-            assert!(!index.has_rival(&claim));
+            assert!(!index.has_conflict(&claim));
         }
     }
 }

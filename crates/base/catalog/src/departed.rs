@@ -46,12 +46,14 @@ pub struct DepartedHost {
     /// Time of the last contact, if an agent knows it.
     pub last_heard: Option<Timestamp>,
     /// Tombstones of the instances that it had at its death, by ID.
-    #[serde(default, deserialize_with = "records")]
+    #[serde(default, deserialize_with = "deserialize_valid_records")]
     pub instances: Vec<Arc<Service>>,
 }
 
 /// Deserializes instance records, skipping invalid ones: knowing of the host's death matters more.
-fn records<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Arc<Service>>, D::Error> {
+fn deserialize_valid_records<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<Arc<Service>>, D::Error> {
     let texts = Vec::<Box<RawValue>>::deserialize(deserializer)?;
     let records = texts.iter();
     let records = records.filter_map(|text| json::decode_service(text.get().as_bytes()).ok());
@@ -90,7 +92,7 @@ impl DepartedHost {
     }
 
     /// Whether the host had this instance at its death.
-    pub(crate) fn had(&self, id: &str) -> bool {
+    pub(crate) fn had_instance(&self, id: &str) -> bool {
         let instances = &self.instances;
         let found = instances.binary_search_by(|instance| instance.id.as_str().cmp(id));
         found.is_ok()

@@ -25,7 +25,7 @@ pub const DIGEST_BYTES: usize = BUCKETS * size_of::<u64>();
 pub(crate) struct IdentityHash(u64);
 
 impl IdentityHash {
-    pub(crate) fn of(hostname: &str, id: &str) -> Self {
+    pub(crate) fn new(hostname: &str, id: &str) -> Self {
         // NUL is a safe separator: neither part may contain control characters.
         Self(xxh3_64(
             &[hostname.as_bytes(), &[0], id.as_bytes()].concat(),
@@ -125,7 +125,7 @@ impl Digest {
 
 /// Bucket of this record, below [`BUCKETS`].
 pub fn bucket_of(record: &Service) -> usize {
-    IdentityHash::of(&record.hostname, &record.id).bucket()
+    IdentityHash::new(&record.hostname, &record.id).bucket()
 }
 
 /// Hash of all fields of a record except status and timestamp, the same in all versions and on all
@@ -154,12 +154,12 @@ pub fn content_hash(record: &Service) -> u64 {
     for part in [hostname, id, name, image, proxy_mode] {
         add(part);
     }
-    let traits = record.traits_entry();
+    let traits = record.tags_entry();
     for port in ports
         .iter()
         .flatten()
         .chain(&traits)
-        .filter_map(Port::gossiped)
+        .filter_map(Port::to_gossip_entry)
     {
         add(&port.kind);
         add(&port.ip);
@@ -202,7 +202,7 @@ mod tests {
     use crate::service::tests::service;
 
     fn insert(digest: &mut Digest, id: &str, updated: i128) -> (IdentityHash, u64) {
-        let identity = IdentityHash::of("h", id);
+        let identity = IdentityHash::new("h", id);
         let hash = identity.state_hash(Status::Alive, Some(Timestamp::from_unix_nanos(updated)));
         digest.replace(identity, 0, hash);
         (identity, hash)
@@ -256,14 +256,14 @@ mod tests {
 
     #[test]
     fn stamp_and_status_change_the_hash() {
-        let identity = IdentityHash::of("h", "a");
+        let identity = IdentityHash::new("h", "a");
         let at = |nanos| Some(Timestamp::from_unix_nanos(nanos));
         let hashes = [
             identity.state_hash(Status::Alive, at(5)),
             identity.state_hash(Status::Alive, at(6)),
             identity.state_hash(Status::Unhealthy, at(5)),
             identity.state_hash(Status::Alive, None),
-            IdentityHash::of("ha", "").state_hash(Status::Alive, at(5)),
+            IdentityHash::new("ha", "").state_hash(Status::Alive, at(5)),
         ];
         for (index, hash) in hashes.iter().enumerate() {
             assert!(!hashes[..index].contains(hash));
@@ -274,7 +274,7 @@ mod tests {
     fn hashes_are_the_same_in_every_version() {
         // Peers of other versions compute the same values; a change here is a change of the
         // protocol.
-        let identity = IdentityHash::of("host-1", "c0ffee");
+        let identity = IdentityHash::new("host-1", "c0ffee");
         let hash = identity.state_hash(Status::Alive, Some(Timestamp::from_unix_nanos(1_700)));
         // Computed with another implementation of XXH3.
         assert_eq!(identity.0, 0xf0e420a64a7a72b5);

@@ -6,7 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use crate::{Service, Status, Upkeep, digest::IdentityHash};
+use crate::{ExpiryPolicy, Service, Status, digest::IdentityHash};
 
 /// Lifespan of a record that must be refreshed. Without a refresh in this time it reads as a tombstone (Go Sidecar:
 /// 80 s).
@@ -22,7 +22,7 @@ pub const TOMBSTONE_LIFESPAN: Duration = Duration::from_secs(3 * 3600);
 pub(crate) enum Presence {
     /// No member of this name was ever seen: its records arrived first, or the host runs no agent.
     Unknown,
-    Up(Upkeep),
+    Up(ExpiryPolicy),
     /// Dead or left.
     Down,
 }
@@ -34,7 +34,7 @@ pub(crate) enum Validity {
     /// The record was not refreshed in time.
     Overdue,
     /// The record's host has returned with a new agent, which has not re-announced it yet.
-    Doubted,
+    Unverified,
 }
 
 /// Stored record with its derived view. Independent of the time of receipt, so that hosts with the same knowledge
@@ -60,7 +60,7 @@ impl RecordEntry {
     ) -> Self {
         let status = match (validity, presence) {
             (Validity::Overdue, _) | (_, Presence::Down) => Status::Tombstone,
-            (Validity::Doubted, _) if record.is_alive() => Status::Unknown,
+            (Validity::Unverified, _) if record.is_alive() => Status::Unknown,
             _ => record.status,
         };
         Self::shown_as(record, status, hides_ports, before)
@@ -131,7 +131,7 @@ impl RecordEntry {
         if self.visible().is_tombstone() {
             return 0;
         }
-        let needs_no_refresh = presence == Presence::Up(Upkeep::Membership);
+        let needs_no_refresh = presence == Presence::Up(ExpiryPolicy::Membership);
         identity.state_hash(
             self.record.status,
             needs_no_refresh.then_some(self.record.updated),
@@ -144,8 +144,10 @@ impl RecordEntry {
         match presence {
             Presence::Down => None,
             _ if self.visible().is_tombstone() => Some(TOMBSTONE_LIFESPAN),
-            Presence::Up(Upkeep::Membership) => None,
-            Presence::Unknown | Presence::Up(Upkeep::Refresh) => Some(lifespan(self.record.status)),
+            Presence::Up(ExpiryPolicy::Membership) => None,
+            Presence::Unknown | Presence::Up(ExpiryPolicy::Refresh) => {
+                Some(lifespan(self.record.status))
+            }
         }
     }
 }

@@ -9,9 +9,9 @@ use crate::Service;
 /// The services that a guest can see and reach, as names of services and projects. An empty list
 /// means all.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Scope(pub Vec<String>);
+pub struct GuestScope(pub Vec<String>);
 
-impl Scope {
+impl GuestScope {
     /// Whether the scope includes this instance.
     pub fn allows(&self, instance: &Service) -> bool {
         self.allows_name(&instance.name, instance.project().is_some())
@@ -21,17 +21,18 @@ impl Scope {
     /// project: a container without `ServiceName` is named after its image, such as `grafana/loki`.
     pub fn allows_name(&self, service: &str, is_in_project: bool) -> bool {
         let project = service.rsplit_once('/').filter(|_| is_in_project);
-        self.names(service) || project.is_some_and(|(project, _)| self.names(project))
+        self.includes_name(service)
+            || project.is_some_and(|(project, _)| self.includes_name(project))
     }
 
     /// Whether the scope is unrestricted, or lists exactly this service or project name.
-    pub fn names(&self, name: &str) -> bool {
+    pub fn includes_name(&self, name: &str) -> bool {
         self.0.is_empty() || self.0.iter().any(|own| own == name)
     }
 }
 
 /// `all services`, or `mail, shop`.
-impl fmt::Display for Scope {
+impl fmt::Display for GuestScope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0.is_empty() {
             true => f.write_str("all services"),
@@ -46,13 +47,13 @@ mod tests {
 
     #[test]
     fn name_stands_for_a_service_or_a_whole_project() {
-        let scope = Scope(vec!["shop".to_owned(), "blog/db".to_owned()]);
+        let scope = GuestScope(vec!["shop".to_owned(), "blog/db".to_owned()]);
         for service in ["shop", "shop/db", "blog/db"] {
             assert!(scope.allows_name(service, true), "{service}");
         }
         for service in ["shop-staging/db", "shopping", "blog", "blog/db2", "db", ""] {
             assert!(!scope.allows_name(service, true), "{service}");
-            assert!(Scope::default().allows_name(service, false));
+            assert!(GuestScope::default().allows_name(service, false));
         }
         assert!(!scope.allows_name("shop/loki", false), "an image");
         assert!(scope.allows_name("blog/db", false));

@@ -78,7 +78,7 @@ pub struct Homes(BTreeMap<String, Home>);
 
 /// Metadata recorded with a home decision: who made it, why and when.
 #[derive(Debug, Clone, Copy)]
-pub struct Occasion<'a> {
+pub struct DecisionContext<'a> {
     /// See [`HomeDecision::by`].
     pub by: &'a str,
     /// See [`HomeDecision::reason`].
@@ -178,7 +178,7 @@ impl Home {
 
     /// Other hosts that were made the home by conflicting decisions, without knowledge of the
     /// current one.
-    pub fn rivals(&self) -> Vec<&str> {
+    pub fn conflicting_hosts(&self) -> Vec<&str> {
         self.other_hosts(|decision| !decision.is_replaced)
     }
 
@@ -278,14 +278,16 @@ impl Homes {
         &mut self,
         service: &str,
         host: Option<&str>,
-        occasion: Occasion<'_>,
+        occasion: DecisionContext<'_>,
     ) -> Result<(), HomeError> {
         let mut names = [service].into_iter().chain(host);
-        if let Some(name) = names.find(|name| !is_name(name)) {
+        if let Some(name) = names.find(|name| !is_valid_name(name)) {
             return Err(HomeError::InvalidName(name.to_owned()));
         }
         let known = self.get(service);
-        if self.host_of(service) == host && known.is_none_or(|home| home.rivals().is_empty()) {
+        if self.host_of(service) == host
+            && known.is_none_or(|home| home.conflicting_hosts().is_empty())
+        {
             return Ok(());
         }
         let mut decisions = known.map(|home| home.0.clone()).unwrap_or_default();
@@ -350,14 +352,14 @@ impl From<BTreeMap<String, Vec<HomeDecision>>> for Homes {
         let mut homes = Self::default();
         for (service, mut decisions) in table {
             decisions.truncate(DECISIONS_MAX);
-            decisions.retain(|decision| decision.host.as_deref().is_none_or(is_name));
+            decisions.retain(|decision| decision.host.as_deref().is_none_or(is_valid_name));
             for decision in decisions
                 .iter_mut()
-                .filter(|decision| !is_name(&decision.by))
+                .filter(|decision| !is_valid_name(&decision.by))
             {
                 decision.by.clear();
             }
-            if is_name(&service) && !decisions.is_empty() {
+            if is_valid_name(&service) && !decisions.is_empty() {
                 // No agent writes more than the table holds.
                 let _ = homes.add(&service, &decisions);
             }
@@ -366,7 +368,7 @@ impl From<BTreeMap<String, Vec<HomeDecision>>> for Homes {
     }
 }
 
-fn is_name(name: &str) -> bool {
+fn is_valid_name(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control)
 }
 

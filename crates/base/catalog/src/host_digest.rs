@@ -10,16 +10,16 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::{HostRecords, Service, Snapshot, Upkeep, digest::IdentityHash};
+use crate::{ExpiryPolicy, HostRecords, Service, Snapshot, digest::IdentityHash};
 
-/// Size of one host's entry in an encoded [`Outline`], in bytes.
-pub const OUTLINE_HOST_BYTES: usize = 16;
+/// Size of one host's entry in an encoded [`HostDigests`], in bytes.
+pub const HOST_DIGEST_BYTES: usize = 16;
 
 /// Flag in a host's root: its records are hashed with their timestamps.
-const STAMPED: u64 = 1;
+const WITH_TIMESTAMPS: u64 = 1;
 /// Flag in a host's root: the host is considered dead.
 const DOWN: u64 = 2;
-const FLAGS: u64 = STAMPED | DOWN;
+const FLAGS: u64 = WITH_TIMESTAMPS | DOWN;
 
 /// Summaries of a host's live records as it wrote them, regardless of its membership state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -46,7 +46,7 @@ impl HostDigest {
     }
 
     fn root_for(self, flags: u64) -> u64 {
-        let root = if flags & STAMPED == 0 {
+        let root = if flags & WITH_TIMESTAMPS == 0 {
             self.unstamped
         } else {
             self.stamped
@@ -55,19 +55,19 @@ impl HostDigest {
     }
 }
 
-/// Identifies a host in an [`Outline`]. The hash is the same in all versions and on all machines.
+/// Identifies a host in an [`HostDigests`]. The hash is the same in all versions and on all machines.
 fn host_hash(name: &str) -> u64 {
     xxh3_64(name.as_bytes())
 }
 
 /// One digest per host of a snapshot; see the module documentation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Outline {
+pub struct HostDigests {
     /// Each host's root hash with flags, keyed by the hash of its name.
     hosts: HashMap<u64, u64>,
 }
 
-impl Outline {
+impl HostDigests {
     /// Encodes each host's name hash and root, little-endian.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut hosts: Vec<_> = self.hosts.iter().collect();
@@ -81,7 +81,7 @@ impl Outline {
 
     /// Decodes the digests. Returns `None` if the last entry is truncated.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let (hosts, rest) = bytes.as_chunks::<OUTLINE_HOST_BYTES>();
+        let (hosts, rest) = bytes.as_chunks::<HOST_DIGEST_BYTES>();
         let word = |bytes: &[u8]| {
             bytes
                 .first_chunk()
@@ -96,7 +96,7 @@ impl Outline {
 
 /// Result of comparing a peer's per-host digests with the local records.
 #[derive(Debug, Default)]
-pub struct OutlineComparison {
+pub struct HostDigestComparison {
     /// Live records that the peer lacks or has in another version.
     pub offered: Vec<Arc<Service>>,
     /// Name hashes of the hosts for which the peer has different or additional records.
@@ -105,34 +105,34 @@ pub struct OutlineComparison {
 
 impl Snapshot {
     /// Returns the digest of each host's records.
-    pub fn outline(&self) -> Outline {
+    pub fn host_digests(&self) -> HostDigests {
         let hosts = self.hosts.values().filter_map(|host| {
-            let root = host.digest.root_for(0) | host.digest.root_for(STAMPED);
+            let root = host.digest.root_for(0) | host.digest.root_for(WITH_TIMESTAMPS);
             (root != 0).then(|| {
                 let flags = self.flags(host);
                 (host_hash(&host.name), host.digest.root_for(flags) | flags)
             })
         });
-        Outline {
+        HostDigests {
             hosts: hosts.collect(),
         }
     }
 
     fn flags(&self, host: &HostRecords) -> u64 {
         match self.members.get(&*host.name) {
-            Some(Upkeep::Membership) => STAMPED,
-            Some(Upkeep::Refresh) => 0,
+            Some(ExpiryPolicy::Membership) => WITH_TIMESTAMPS,
+            Some(ExpiryPolicy::Refresh) => 0,
             // The name is not, or no longer, that of a member.
             None if host.live().next().is_some() => 0,
-            None => DOWN | STAMPED,
+            None => DOWN | WITH_TIMESTAMPS,
         }
     }
 
     /// Selects the records to send to the peer with these per-host digests, and the hosts for which
     /// to request records. A side that considers a host dead sends no records of it, so none are
     /// requested from it.
-    pub fn compare(&self, theirs: &Outline) -> OutlineComparison {
-        let mut comparison = OutlineComparison::default();
+    pub fn compare(&self, theirs: &HostDigests) -> HostDigestComparison {
+        let mut comparison = HostDigestComparison::default();
         let mut unseen = theirs.hosts.clone();
         for host in self.hosts.values() {
             let host_hash = host_hash(&host.name);
@@ -172,7 +172,7 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
-    use crate::{Author, Now, State, Status, Timestamp, service::tests::service};
+    use crate::{Author, CatalogState, Now, Status, Timestamp, service::tests::service};
 
     fn now() -> Now {
         Now {
@@ -182,17 +182,17 @@ mod tests {
     }
 
     /// Members `a`, `b` and `c` with a record each.
-    fn state(hostname: &str) -> State {
-        let mut state = State::new(hostname, "");
+    fn state(hostname: &str) -> CatalogState {
+        let mut state = CatalogState::new(hostname, "");
         for name in ["a", "b", "c"] {
-            state.member_up(name, Upkeep::Membership, now());
+            state.member_up(name, ExpiryPolicy::Membership, now());
             let record = service(name, "1", 500, Status::Alive);
             state.apply(record, Author::Peer, now()).unwrap();
         }
         state
     }
 
-    fn offered(comparison: &OutlineComparison) -> Vec<&str> {
+    fn offered(comparison: &HostDigestComparison) -> Vec<&str> {
         let offered = comparison.offered.iter();
         offered.map(|record| &*record.hostname).collect()
     }
@@ -206,7 +206,7 @@ mod tests {
         }
         assert_ne!(one.snapshot().digest, other.snapshot().digest);
         for (one, other) in [(&one, &other), (&other, &one)] {
-            let comparison = one.snapshot().compare(&other.snapshot().outline());
+            let comparison = one.snapshot().compare(&other.snapshot().host_digests());
             assert!(comparison.offered.is_empty() && comparison.wanted.is_empty());
         }
     }
@@ -218,7 +218,7 @@ mod tests {
         one.apply(newer, Author::Own, now()).unwrap();
         let more = service("c", "2", 600, Status::Alive);
         other.apply(more, Author::Own, now()).unwrap();
-        let comparison = one.snapshot().compare(&other.snapshot().outline());
+        let comparison = one.snapshot().compare(&other.snapshot().host_digests());
         assert_eq!(offered(&comparison), ["a", "c"]);
         assert_eq!(comparison.wanted, {
             let mut both = vec![host_hash("a"), host_hash("c")];
@@ -234,42 +234,42 @@ mod tests {
     fn new_host_requests_no_records_of_dead_hosts() {
         let mut old = state("a");
         old.member_down("c", now());
-        let mut new = State::new("d", "");
-        new.member_up("d", Upkeep::Membership, now());
+        let mut new = CatalogState::new("d", "");
+        new.member_up("d", ExpiryPolicy::Membership, now());
         let record = service("d", "1", 500, Status::Alive);
         new.apply(record, Author::Own, now()).unwrap();
-        let comparison = new.snapshot().compare(&old.snapshot().outline());
+        let comparison = new.snapshot().compare(&old.snapshot().host_digests());
         assert_eq!(offered(&comparison), ["d"]);
         assert_eq!(comparison.wanted.len(), 2);
-        let comparison = old.snapshot().compare(&new.snapshot().outline());
+        let comparison = old.snapshot().compare(&new.snapshot().host_digests());
         assert_eq!(offered(&comparison), ["a", "b"]);
         assert_eq!(comparison.wanted, [host_hash("d")]);
     }
 
     #[test]
     fn outlines_ignore_refreshes_and_tombstones() {
-        let (mut one, mut other) = (State::new("a", ""), State::new("b", ""));
+        let (mut one, mut other) = (CatalogState::new("a", ""), CatalogState::new("b", ""));
         for (state, updated) in [(&mut one, 500), (&mut other, 600)] {
-            state.member_up("go", Upkeep::Refresh, now());
+            state.member_up("go", ExpiryPolicy::Refresh, now());
             let record = service("go", "1", updated, Status::Alive);
             state.apply(record, Author::Peer, now()).unwrap();
         }
-        let comparison = one.snapshot().compare(&other.snapshot().outline());
+        let comparison = one.snapshot().compare(&other.snapshot().host_digests());
         assert!(comparison.offered.is_empty() && comparison.wanted.is_empty());
         let gone = service("go", "1", 700, Status::Tombstone);
         one.apply(gone, Author::Peer, now()).unwrap();
-        assert!(one.snapshot().outline().hosts.is_empty());
-        let comparison = one.snapshot().compare(&other.snapshot().outline());
+        assert!(one.snapshot().host_digests().hosts.is_empty());
+        let comparison = one.snapshot().compare(&other.snapshot().host_digests());
         assert!(comparison.offered.is_empty());
         assert_eq!(comparison.wanted, [host_hash("go")]);
     }
 
     #[test]
     fn encoding_round_trips() {
-        let outline = state("a").snapshot().outline();
+        let outline = state("a").snapshot().host_digests();
         let bytes = outline.to_bytes();
-        assert_eq!(bytes.len(), 3 * OUTLINE_HOST_BYTES);
-        assert_eq!(Outline::from_bytes(&bytes), Some(outline));
-        assert_eq!(Outline::from_bytes(&bytes[1..]), None);
+        assert_eq!(bytes.len(), 3 * HOST_DIGEST_BYTES);
+        assert_eq!(HostDigests::from_bytes(&bytes), Some(outline));
+        assert_eq!(HostDigests::from_bytes(&bytes[1..]), None);
     }
 }

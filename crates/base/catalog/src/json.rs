@@ -17,9 +17,11 @@ pub use encode::{
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Access, ClaimState, Port, Service, Status, content_hash, service::tests::service};
+    use crate::{
+        ClaimState, Port, PortAccess, Service, Status, content_hash, service::tests::service,
+    };
 
-    fn with_private_port(access: Access) -> Service {
+    fn with_private_port(access: PortAccess) -> Service {
         let mut record = service("a", "1", 1, Status::Alive);
         record.ports.get_or_insert_default().push(Port {
             kind: "udp".into(),
@@ -34,7 +36,7 @@ mod tests {
 
     #[test]
     fn tunneled_port_is_gossiped_with_an_unroutable_type() {
-        let record = with_private_port(Access::Tunnel);
+        let record = with_private_port(PortAccess::Tunnel);
         let encoded = encode_service(&record);
         let entry = r#"{"Type":"tunnel-udp-9053","Port":53,"ServicePort":0,"IP":"172.17.0.2"}]"#;
         assert!(
@@ -53,23 +55,23 @@ mod tests {
 
     #[test]
     fn private_ports_are_encoded_under_their_own_key() {
-        let local = with_private_port(Access::Local);
+        let local = with_private_port(PortAccess::Local);
         let encoded = encode_service(&local);
         let public = encode_service(&service("a", "1", 1, Status::Alive));
         let private =
             r#","PrivatePorts":[{"Type":"udp","Port":53,"ServicePort":9053,"IP":"172.17.0.2"}]"#;
         assert_eq!(encoded.replace(private, ""), public);
         assert_eq!(decode_service(encoded.as_bytes()).unwrap(), local);
-        let document = serde_json::to_string(&with_private_port(Access::Tunnel));
+        let document = serde_json::to_string(&with_private_port(PortAccess::Tunnel));
         assert_eq!(document.unwrap(), encoded);
     }
 
     #[test]
     fn content_hash_equals_that_of_an_agent_without_private_ports() {
-        for access in [Access::Tunnel, Access::Local] {
+        for access in [PortAccess::Tunnel, PortAccess::Local] {
             let record = with_private_port(access);
             let mut understood = record.clone();
-            let entries = record.port_list().iter().filter_map(Port::gossiped);
+            let entries = record.port_list().iter().filter_map(Port::to_gossip_entry);
             understood.ports = Some(entries.map(|entry| entry.into_owned()).collect());
             assert_eq!(content_hash(&record), content_hash(&understood));
         }
@@ -77,7 +79,7 @@ mod tests {
 
     #[test]
     fn waiting_port_is_gossiped_with_an_unroutable_type() {
-        let record = with_private_port(Access::Tunnel).with_claim_state(ClaimState::Waiting);
+        let record = with_private_port(PortAccess::Tunnel).with_claim_state(ClaimState::Waiting);
         let encoded = encode_service(&record);
         for kind in ["waiting-tcp-8080", "waiting-tunnel-udp-9053"] {
             assert!(
@@ -93,7 +95,7 @@ mod tests {
     #[test]
     fn every_claim_state_survives_gossip_and_the_api() {
         for claim_state in [ClaimState::Holding, ClaimState::Acting, ClaimState::Waiting] {
-            for access in [Access::Public, Access::Local] {
+            for access in [PortAccess::Public, PortAccess::Local] {
                 let record = with_private_port(access).with_claim_state(claim_state);
                 let document = serde_json::to_string(&record).unwrap();
                 assert!(document.contains(r#""Type":"tcp","Port":32768,"ServicePort":8080"#));

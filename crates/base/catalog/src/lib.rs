@@ -10,6 +10,7 @@
 //! shows its services as they were, and only the origin's clock is trusted.
 #![warn(missing_docs)]
 
+mod address_ownership;
 mod change;
 mod claims;
 mod departed;
@@ -27,17 +28,17 @@ mod locality;
 mod member_kind;
 mod port;
 mod recent;
-mod residence;
 mod service;
 mod silent;
 mod snapshot;
 mod state;
 mod sticky;
+mod tags;
 pub mod template_context;
 mod timestamp;
-mod traits;
 mod tunnel;
 
+pub use address_ownership::{AddressOwnership, BridgePort, NetworkNamespace, PrivateContainer};
 pub use change::{AddressChange, Change};
 pub use claims::{Claimants, PortClaim};
 pub use departed::{DEPARTED_LIFESPAN, DepartedHost, Departure};
@@ -47,23 +48,23 @@ pub use digest::{
 };
 pub use entry::{DRAINING_LIFESPAN, LIFESPAN, TOMBSTONE_LIFESPAN};
 pub use fingerprint::Fingerprint;
-pub use guest::Scope;
-pub use homes::{HOMES_MAX, Home, HomeDecision, HomeError, HomeReason, Homes, Occasion};
-pub use host_digest::{OUTLINE_HOST_BYTES, Outline, OutlineComparison};
-pub use load::{HOST_INSTANCES_MAX, HOST_PORTS_MAX, Load};
+pub use guest::GuestScope;
+pub use homes::{DecisionContext, HOMES_MAX, Home, HomeDecision, HomeError, HomeReason, Homes};
+pub use host_digest::{HOST_DIGEST_BYTES, HostDigestComparison, HostDigests};
+pub use load::{HOST_INSTANCES_MAX, HOST_PORTS_MAX, HostLoad};
 pub use local_host::LocalHost;
-pub use local_projects::{Coverage, LocalProjects, Uncovered};
+pub use local_projects::{LocalProjects, PlacementStatus, UnplacedContainer};
 pub use locality::{Locality, LocalityPolicy};
-pub use member_kind::{MemberKind, Upkeep};
-pub use port::{Access, ClaimState, Port, Protocol};
-pub use residence::{BridgePort, Namespace, PrivateContainer, Residence};
+pub use member_kind::{ExpiryPolicy, MemberKind};
+pub use port::{ClaimState, Port, PortAccess, Protocol};
 pub use service::{DEFAULT_WEIGHT, InvalidService, ProxyMode, Service, Status};
-pub use silent::{SILENCE_GRACE, Silence, SilentHost};
-pub use snapshot::{Difference, HostRecords, Snapshot, merge_join_by};
+pub use silent::{SILENCE_GRACE, SilenceStage, SilentHost};
+pub use snapshot::{HostRecords, InstanceDiff, Snapshot, merge_join_by};
 pub use state::{
-    Author, FUTURE_STAMP_MAX, MergeOutcome, Now, Rejected, STALE_AFTER, State, TOMBSTONES_MAX,
+    Author, CatalogState, FUTURE_TIMESTAMP_MAX, MergeOutcome, Now, RecordRejection, STALE_AFTER,
+    TOMBSTONES_MAX,
 };
 pub use sticky::Sticky;
+pub use tags::Tags;
 pub use timestamp::{InvalidTimestamp, Timestamp};
-pub use traits::Traits;
 pub use tunnel::{GuestAccess, TunnelHost, TunnelKey, TunnelTrust};

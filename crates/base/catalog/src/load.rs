@@ -21,14 +21,14 @@ pub const HOST_PORTS_MAX: usize = 32_768;
 
 /// The number of existing instances on a host, and of their ports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Load {
+pub struct HostLoad {
     /// Number of instances.
     pub instances: usize,
     /// Number of their ports.
     pub ports: usize,
 }
 
-impl Load {
+impl HostLoad {
     /// Counts an instance with this many ports.
     pub fn add(&mut self, ports: usize) {
         self.instances += 1;
@@ -47,7 +47,7 @@ impl Load {
     }
 
     /// Whether this many more ports fit within the limit.
-    pub fn has_room_for(self, ports: usize) -> bool {
+    pub fn has_capacity_for(self, ports: usize) -> bool {
         self.ports + ports <= HOST_PORTS_MAX
     }
 }
@@ -62,9 +62,9 @@ pub(crate) fn rank(record: &Service) -> Rank<'_> {
 /// Returns the first record, by rank, whose ports are beyond the limit.
 pub(crate) fn first_beyond_limit(mut records: Vec<&Arc<Service>>) -> Option<&Arc<Service>> {
     records.sort_unstable_by_key(|&record| rank(record));
-    let mut load = Load::default();
+    let mut load = HostLoad::default();
     records.into_iter().find(|record| {
         load.add(record.port_list().len());
-        !load.has_room_for(0)
+        !load.has_capacity_for(0)
     })
 }

@@ -7,8 +7,8 @@ use std::{
 };
 
 use crate::{
-    Homes, LocalProjects, Namespace, Port, PrivateContainer, Protocol, Residence, Service,
-    TunnelKey, TunnelTrust,
+    AddressOwnership, Homes, LocalProjects, NetworkNamespace, Port, PrivateContainer, Protocol,
+    Service, TunnelKey, TunnelTrust,
 };
 
 /// The addresses, ports, keys and containers of the local host, as inputs for deriving routes.
@@ -73,18 +73,18 @@ pub struct LocalHost {
 impl LocalHost {
     /// Whether this address is only meaningful on this host (the bind address or a bridge), so that
     /// other hosts may use it too.
-    pub fn is_inner(&self, ip: IpAddr) -> bool {
+    pub fn is_host_local_address(&self, ip: IpAddr) -> bool {
         self.address != Some(ip) && (self.bind == Some(ip) || self.inner.contains(&ip))
     }
 
     /// Whether `ip` is this host's address in the cluster, or the interface address that replaces
     /// it behind NAT.
-    pub fn is_own(&self, ip: IpAddr) -> bool {
+    pub fn is_own_address(&self, ip: IpAddr) -> bool {
         self.address == Some(ip) || self.local_ports.values().any(|local| *local == ip)
     }
 
     /// Returns the address at which this host reaches a port that one of its own instances announces.
-    pub fn way_to(&self, protocol: Protocol, announced: SocketAddr) -> SocketAddr {
+    pub fn local_address_for(&self, protocol: Protocol, announced: SocketAddr) -> SocketAddr {
         let port = (protocol, announced.port());
         let local = self
             .loopback_ports
@@ -96,16 +96,16 @@ impl LocalHost {
 
     /// Returns the evidence that the container behind a local instance's port still owns its
     /// address; `None` for a port of the host itself.
-    pub fn residence(&self, service: &Service, port: &Port) -> Option<Residence> {
+    pub fn address_ownership(&self, service: &Service, port: &Port) -> Option<AddressOwnership> {
         let ip = Service::address_of(port).filter(|ip| port.is_private() && !ip.is_loopback())?;
         let container = self.containers.get(&service.id);
         let container = container.filter(|container| container.ip == ip);
-        Some(container.map_or(Residence::Unknown, |container| container.residence))
+        Some(container.map_or(AddressOwnership::Unknown, |container| container.residence))
     }
 
     /// The network namespaces from which connections must be opened, by their containers' announced
     /// address.
-    pub fn namespaces(&self) -> impl Iterator<Item = (IpAddr, Namespace)> {
+    pub fn namespaces(&self) -> impl Iterator<Item = (IpAddr, NetworkNamespace)> {
         let containers = self.containers.values();
         containers.filter_map(|container| Some((container.ip, container.namespace?)))
     }

@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LocalProjects {
     /// Running containers that this host's placement does not cover, by `PROJECT/SERVICE`.
-    pub uncovered: BTreeMap<String, Uncovered>,
+    pub uncovered: BTreeMap<String, UnplacedContainer>,
     /// Services for which a stand-in may still wait, by `PROJECT/SERVICE`, each with all known services of its project.
-    pub awaited: BTreeMap<String, BTreeSet<String>>,
-    /// The services in `awaited` whose stand-in has never been healthy, so that Compose does not
+    pub pending: BTreeMap<String, BTreeSet<String>>,
+    /// The services in `pending` whose stand-in has never been healthy, so that Compose does not
     /// start their dependents.
     pub blocking: BTreeSet<String>,
     /// Services with a running stand-in, by `PROJECT/SERVICE`.
@@ -22,28 +22,28 @@ pub struct LocalProjects {
 
 /// A running container that this host's placement does not cover.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Uncovered {
+pub struct UnplacedContainer {
     /// The container's name.
     pub container: String,
     /// Whether the container may store data.
     pub has_data: bool,
     /// How the container's service relates to the placement.
-    pub coverage: Coverage,
+    pub coverage: PlacementStatus,
 }
 
 /// How a service relates to a host's placement. Except for `Tool`, its container was started
 /// without the override file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Coverage {
+pub enum PlacementStatus {
     /// The service is placed on this host.
-    Chosen,
+    PlacedHere,
     /// The service is placed on other hosts.
-    LeftOut,
+    PlacedElsewhere,
     /// The placement does not know the service, or only other containers show that a placement
     /// exists.
     Unknown,
     /// The service is in a Compose profile, and meant for `docker compose run`.
     Tool,
     /// The project used to have a placement, which may have been removed on purpose.
-    FormerChoice,
+    FormerPlacement,
 }

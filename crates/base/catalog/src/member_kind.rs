@@ -16,7 +16,7 @@ pub enum MemberKind {
 
 /// What keeps a host's records from expiring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Upkeep {
+pub enum ExpiryPolicy {
     /// Membership: records are valid as long as their host is a member. Applies to agents of this implementation.
     Membership,
     /// Refreshes: each record must be refreshed within its lifespan. Applies to Go Sidecar, and to records under a
@@ -26,10 +26,10 @@ pub enum Upkeep {
 
 impl MemberKind {
     /// Returns what keeps this member's records from expiring.
-    pub fn upkeep(self) -> Upkeep {
+    pub fn expiry_policy(self) -> ExpiryPolicy {
         match self {
-            Self::Ours => Upkeep::Membership,
-            Self::Go | Self::Foreign => Upkeep::Refresh,
+            Self::Ours => ExpiryPolicy::Membership,
+            Self::Go | Self::Foreign => ExpiryPolicy::Refresh,
         }
     }
 }

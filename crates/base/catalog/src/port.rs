@@ -17,9 +17,9 @@ use std::{borrow::Cow, net::IpAddr};
 use serde::{Deserialize, Serialize};
 
 /// Prefix of a tunnelled port's type in gossip.
-const TUNNEL: &str = "tunnel-";
-/// Prefix of a waiting port's type in gossip. It comes before [`TUNNEL`].
-const WAITING: &str = "waiting-";
+const TUNNEL_PREFIX: &str = "tunnel-";
+/// Prefix of a waiting port's type in gossip. It comes before [`TUNNEL_PREFIX`].
+const WAITING_PREFIX: &str = "waiting-";
 
 /// Transport protocol of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -62,7 +62,7 @@ pub struct Port {
     /// Address of the real port; empty in records of very old peers.
     pub ip: String,
     /// How other hosts can reach the port.
-    pub access: Access,
+    pub access: PortAccess,
     /// State of the port's ServicePort claim, as decided by the record's origin.
     pub claim_state: ClaimState,
 }
@@ -92,7 +92,7 @@ impl ClaimState {
     }
 
     /// The inverse of [`Self::name`]. An unknown name counts as absent.
-    pub(crate) fn of_name(name: Option<&str>) -> Self {
+    pub(crate) fn from_name(name: Option<&str>) -> Self {
         let mut named = [Self::Acting, Self::Waiting].into_iter();
         let claim_state = named.find(|claim_state| claim_state.name() == name);
         claim_state.unwrap_or_default()
@@ -101,7 +101,7 @@ impl ClaimState {
 
 /// How other hosts can reach a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub enum Access {
+pub enum PortAccess {
     /// Every host can connect to the port's address.
     #[default]
     Public,
@@ -127,20 +127,20 @@ impl Port {
 
     /// Whether the port is published in the ephemeral range from which Docker assigns ports by
     /// default. The record does not say whether Docker or the user chose it.
-    pub(crate) fn is_assigned(&self) -> bool {
+    pub(crate) fn is_ephemeral(&self) -> bool {
         const ASSIGNED_MIN: u16 = 32_768;
         !self.is_private() && self.port >= ASSIGNED_MIN
     }
 
     /// Whether its address is valid only on its own host, as that of a container without a published port.
     pub fn is_private(&self) -> bool {
-        self.access != Access::Public
+        self.access != PortAccess::Public
     }
 
     /// Whether this is a tunnel to a port that is published only on a loopback address.
     pub fn is_tunnel_to_loopback(&self) -> bool {
         let is_loopback = || self.ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        self.access == Access::Tunnel && self.service_port != 0 && is_loopback()
+        self.access == PortAccess::Tunnel && self.service_port != 0 && is_loopback()
     }
 
     /// Whether clients reach it by the name of its service and its own number, through a stand-in. It is a private port
@@ -155,38 +155,38 @@ impl Port {
     }
 
     /// Returns the port's entry in the gossiped `Ports` list, if it has one.
-    pub(crate) fn gossiped(&self) -> Option<Cow<'_, Self>> {
+    pub(crate) fn to_gossip_entry(&self) -> Option<Cow<'_, Self>> {
         let tunnel = match self.access {
-            Access::Public if self.claim_state != ClaimState::Waiting => {
+            PortAccess::Public if self.claim_state != ClaimState::Waiting => {
                 return Some(Cow::Borrowed(self));
             }
-            Access::Public => "",
-            Access::Tunnel => TUNNEL,
-            Access::Local => return None,
+            PortAccess::Public => "",
+            PortAccess::Tunnel => TUNNEL_PREFIX,
+            PortAccess::Local => return None,
         };
         let (waiting, claim_state) = match self.claim_state {
-            ClaimState::Waiting => (WAITING, ClaimState::Holding),
+            ClaimState::Waiting => (WAITING_PREFIX, ClaimState::Holding),
             claim_state => ("", claim_state),
         };
         Some(Cow::Owned(Self {
             kind: format!("{waiting}{tunnel}{}-{}", self.kind, self.service_port),
             service_port: 0,
-            access: Access::Public,
+            access: PortAccess::Public,
             claim_state,
             ..self.clone()
         }))
     }
 
-    /// Returns the port for an entry in `Ports`: the inverse of [`Self::gossiped`].
-    pub(crate) fn of_gossip(entry: Self) -> Self {
+    /// Returns the port for an entry in `Ports`: the inverse of [`Self::to_gossip_entry`].
+    pub(crate) fn from_gossip_entry(entry: Self) -> Self {
         let unwrapped = || {
-            let (claim_state, kind) = match entry.kind.strip_prefix(WAITING) {
+            let (claim_state, kind) = match entry.kind.strip_prefix(WAITING_PREFIX) {
                 Some(kind) => (ClaimState::Waiting, kind),
                 None => (entry.claim_state, &*entry.kind),
             };
-            let (access, kind) = match kind.strip_prefix(TUNNEL) {
-                Some(kind) => (Access::Tunnel, kind),
-                None => (Access::Public, kind),
+            let (access, kind) = match kind.strip_prefix(TUNNEL_PREFIX) {
+                Some(kind) => (PortAccess::Tunnel, kind),
+                None => (PortAccess::Public, kind),
             };
             let (kind, service_port) = kind.split_once('-')?;
             let port = Self {
@@ -197,7 +197,7 @@ impl Port {
                 ..entry.clone()
             };
             // Any other spelling stays as it is, so that the record is passed on unchanged.
-            (*port.gossiped()? == entry).then_some(port)
+            (*port.to_gossip_entry()? == entry).then_some(port)
         };
         unwrapped().unwrap_or(entry)
     }

@@ -9,7 +9,7 @@ use std::{fmt, net::IpAddr};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{ClaimState, LocalityPolicy, Port, Protocol, Timestamp, Traits};
+use crate::{ClaimState, LocalityPolicy, Port, Protocol, Tags, Timestamp};
 
 /// Health of an instance. The numbers are those on the wire and keep Go Sidecar's order.
 #[derive(
@@ -125,7 +125,7 @@ pub struct Service {
     /// it.
     pub locality: Option<LocalityPolicy>,
     /// Tags with further properties, which all agent versions relay unchanged.
-    pub traits: Traits,
+    pub traits: Tags,
 }
 
 /// Weight of an instance without an explicit one.
@@ -177,15 +177,15 @@ impl Service {
 
     /// Returns the entry that carries the tags in the gossiped `Ports` list, if they are sent that
     /// way.
-    pub(crate) fn traits_entry(&self) -> Option<Port> {
-        let entry = self.traits.gossiped()?;
+    pub(crate) fn tags_entry(&self) -> Option<Port> {
+        let entry = self.traits.to_gossip_entry()?;
         let mut ports = self.ports.as_ref()?.iter();
         ports
-            .all(|port| port.access != crate::Access::Local)
+            .all(|port| port.access != crate::PortAccess::Local)
             .then_some(entry)
     }
 
-    /// Name of its project, if it is [part of one](Traits::is_in_project).
+    /// Name of its project, if it is [part of one](Tags::is_in_project).
     pub fn project(&self) -> Option<&str> {
         let (project, _) = self.name.rsplit_once('/')?;
         self.traits.is_in_project().then_some(project)
@@ -210,13 +210,13 @@ impl Service {
     pub fn lacks_tunnel(&self) -> bool {
         self.port_list()
             .iter()
-            .any(|port| port.access == crate::Access::Local)
+            .any(|port| port.access == crate::PortAccess::Local)
     }
 
     /// Whether the instance has an ephemeral port, which Docker may give to another container after
     /// a restart.
-    pub fn has_assigned_port(&self) -> bool {
-        self.port_list().iter().any(Port::is_assigned)
+    pub fn has_ephemeral_port(&self) -> bool {
+        self.port_list().iter().any(Port::is_ephemeral)
     }
 
     /// Returns whether the instance is gone.
@@ -312,7 +312,7 @@ impl Service {
                 return Err(InvalidService::Empty { field });
             }
         }
-        let traits = self.traits.gossiped();
+        let traits = self.traits.to_gossip_entry();
         let ports = self.port_list().iter().chain(&traits);
         let length = ports.clone().count();
         if length > PORTS_MAX {
@@ -373,14 +373,14 @@ pub(crate) mod tests {
                 port: 32768,
                 service_port: 8080,
                 ip: "10.0.0.1".into(),
-                access: crate::Access::Public,
+                access: crate::PortAccess::Public,
                 claim_state: ClaimState::Holding,
             }]),
             updated: Timestamp::from_unix_nanos(updated),
             proxy_mode: "http".into(),
             weight: None,
             locality: None,
-            traits: Traits::default(),
+            traits: Tags::default(),
             status,
         }
     }

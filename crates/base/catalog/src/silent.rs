@@ -25,7 +25,7 @@ const REFUTATION_TIME: Duration = Duration::from_secs(2);
 
 /// Stage of the grace period for a silent host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Silence {
+pub enum SilenceStage {
     /// The host may never have been away: a host returning from an outage spreads the deaths that
     /// it declared meanwhile.
     Alleged,
@@ -41,7 +41,7 @@ pub struct SilentHost {
     /// The host's alive and draining instances, as readers saw them before its death.
     pub instances: Vec<Arc<Service>>,
     /// Stage of the wait.
-    pub stage: Silence,
+    pub stage: SilenceStage,
     /// Time at which this agent learned of its death.
     pub since: Instant,
 }
@@ -50,8 +50,8 @@ impl SilentHost {
     /// When the current stage ends.
     pub(crate) fn deadline(&self) -> Instant {
         match self.stage {
-            Silence::Alleged => self.since + REFUTATION_TIME,
-            Silence::Confirmed => self.since + SILENCE_GRACE,
+            SilenceStage::Alleged => self.since + REFUTATION_TIME,
+            SilenceStage::Confirmed => self.since + SILENCE_GRACE,
         }
     }
 }

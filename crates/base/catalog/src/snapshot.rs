@@ -13,8 +13,8 @@ use std::{
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use crate::{
-    Buckets, DepartedHost, Digest, Load, Locality, Service, SilentHost, Timestamp, TunnelHost,
-    Upkeep, bucket_of,
+    Buckets, DepartedHost, Digest, ExpiryPolicy, HostLoad, Locality, Service, SilentHost,
+    Timestamp, TunnelHost, bucket_of,
     digest::IdentityHash,
     entry::{Presence, RecordEntry},
     host_digest::HostDigest,
@@ -37,11 +37,11 @@ pub struct HostRecords {
     pub(crate) entries: RedBlackTreeMapSync<Arc<str>, RecordEntry>,
     pub(crate) digest: HostDigest,
     /// Count of the records that readers do not see as tombstones, with their ports as written.
-    pub(crate) load: Load,
+    pub(crate) load: HostLoad,
     /// The first record, by rank, whose ports are hidden because of the port limit.
-    pub(crate) cut: Option<Arc<Service>>,
-    /// Whether changes may have affected `cut`, so that it must be recomputed.
-    pub(crate) is_cut_due: bool,
+    pub(crate) first_over_port_limit: Option<Arc<Service>>,
+    /// Whether changes may have affected `first_over_port_limit`, so that it must be recomputed.
+    pub(crate) needs_port_limit_check: bool,
 }
 
 impl HostRecords {
@@ -54,9 +54,9 @@ impl HostRecords {
             tombstones: RedBlackTreeSetSync::new_sync(),
             entries: RedBlackTreeMapSync::new_sync(),
             digest: HostDigest::default(),
-            load: Load::default(),
-            cut: None,
-            is_cut_due: false,
+            load: HostLoad::default(),
+            first_over_port_limit: None,
+            needs_port_limit_check: false,
         }
     }
 
@@ -73,7 +73,7 @@ impl HostRecords {
 
     /// Instances by ID as their origin wrote them, without those that appear as tombstones only because the host is
     /// dead or the record expired.
-    pub fn written(&self) -> impl Iterator<Item = &Arc<Service>> {
+    pub fn origin_records(&self) -> impl Iterator<Item = &Arc<Service>> {
         let written = self
             .entries
             .values()
@@ -81,9 +81,10 @@ impl HostRecords {
         written.map(|entry| &entry.record)
     }
 
-    /// Records of [`HostRecords::written`] that are not tombstones.
+    /// Records of [`HostRecords::origin_records`] that are not tombstones.
     pub fn live(&self) -> impl Iterator<Item = &Arc<Service>> {
-        self.written().filter(|record| !record.is_tombstone())
+        self.origin_records()
+            .filter(|record| !record.is_tombstone())
     }
 }
 
@@ -97,7 +98,7 @@ pub struct Snapshot {
     /// Hosts by name. Each of them has at least one record.
     pub hosts: RedBlackTreeMapSync<Arc<str>, Arc<HostRecords>>,
     /// Gossip members not known to be dead, this host included, each with the rule that keeps its records valid.
-    pub members: RedBlackTreeMapSync<Arc<str>, Upkeep>,
+    pub members: RedBlackTreeMapSync<Arc<str>, ExpiryPolicy>,
     /// Former members, by name. None of them is in `members`.
     pub departed: RedBlackTreeMapSync<Arc<str>, Arc<DepartedHost>>,
     /// Hosts that were just declared dead and may still return, by name.
@@ -121,7 +122,7 @@ pub struct Snapshot {
 
 /// One instance in two snapshots. At least one of them has it.
 #[derive(Debug, Clone, Copy)]
-pub struct Difference<'a> {
+pub struct InstanceDiff<'a> {
     /// Instance in the older snapshot.
     pub before: Option<&'a Arc<Service>>,
     /// Instance in the newer snapshot.
@@ -183,7 +184,7 @@ impl Snapshot {
 
     /// Like [`Snapshot::services`], and also the instances of dead hosts whose records have been deleted, or have never
     /// reached this agent. These are tombstones.
-    pub fn listed(&self) -> impl Iterator<Item = &Arc<Service>> {
+    pub fn services_including_departed(&self) -> impl Iterator<Item = &Arc<Service>> {
         let of_dead_hosts = self.departed.values().flat_map(|host| &host.instances);
         let order = |left: &&Arc<Service>, right: &&Arc<Service>| {
             (&left.hostname, &left.id).cmp(&(&right.hostname, &right.id))
@@ -192,19 +193,19 @@ impl Snapshot {
         pairs.filter_map(|(recorded, of_dead_host)| recorded.or(of_dead_host))
     }
 
-    /// Whether an instance of [`Snapshot::listed`] is a tombstone only because its host is dead.
+    /// Whether an instance of [`Snapshot::services_including_departed`] is a tombstone only because its host is dead.
     pub fn is_down(&self, instance: &Service) -> bool {
         if !instance.is_tombstone() {
             return false;
         }
         let host = self.departed.get(&*instance.hostname);
-        host.is_some_and(|host| host.had(&instance.id))
+        host.is_some_and(|host| host.had_instance(&instance.id))
     }
 
     /// All records in these buckets as their origins wrote them, ordered by host and ID, without those that readers
     /// see as derived tombstones.
     pub fn records_in(&self, buckets: &Buckets) -> impl Iterator<Item = &Arc<Service>> {
-        let records = self.hosts.values().flat_map(|host| host.written());
+        let records = self.hosts.values().flat_map(|host| host.origin_records());
         records.filter(|record| buckets.contains(&bucket_of(record)))
     }
 
@@ -213,8 +214,8 @@ impl Snapshot {
         self.hosts.get(hostname)?.service(id)
     }
 
-    /// One instance of [`HostRecords::written`].
-    pub fn written(&self, hostname: &str, id: &str) -> Option<&Arc<Service>> {
+    /// One instance of [`HostRecords::origin_records`].
+    pub fn origin_record(&self, hostname: &str, id: &str) -> Option<&Arc<Service>> {
         let entry = self.hosts.get(hostname)?.entries.get(id)?;
         (!entry.is_derived_tombstone()).then_some(&entry.record)
     }
@@ -224,8 +225,8 @@ impl Snapshot {
     pub fn root_of_others(&self) -> u64 {
         let own = self.hosts.get(&self.hostname).into_iter();
         let own = own.flat_map(|host| &host.entries).map(|(id, entry)| {
-            let identity = IdentityHash::of(&self.hostname, id);
-            entry.digest_hash(identity, Presence::Up(Upkeep::Membership))
+            let identity = IdentityHash::new(&self.hostname, id);
+            entry.digest_hash(identity, Presence::Up(ExpiryPolicy::Membership))
         });
         own.fold(self.digest.root(), |root, hash| root ^ hash)
     }
@@ -239,7 +240,7 @@ impl Snapshot {
 
     /// Instances that differ from an older snapshot, in both versions, ordered by host and ID. After a few changes, the
     /// cost depends on their number alone.
-    pub fn changes_since<'a>(&'a self, older: &'a Self) -> Vec<Difference<'a>> {
+    pub fn changes_since<'a>(&'a self, older: &'a Self) -> Vec<InstanceDiff<'a>> {
         match RecentChange::between(older.recent.as_ref(), self.recent.as_ref()) {
             Some(changed) => self.differences_of(older, &changed),
             None => self.all_differences(older),
@@ -250,12 +251,12 @@ impl Snapshot {
         &'a self,
         older: &'a Self,
         changed: &BTreeSet<(&str, &str)>,
-    ) -> Vec<Difference<'a>> {
-        let differences = changed.iter().map(|(host, id)| Difference {
+    ) -> Vec<InstanceDiff<'a>> {
+        let differences = changed.iter().map(|(host, id)| InstanceDiff {
             before: older.service(host, id),
             after: self.service(host, id),
         });
-        let differs = |difference: &Difference<'_>| match (difference.before, difference.after) {
+        let differs = |difference: &InstanceDiff<'_>| match (difference.before, difference.after) {
             (Some(before), Some(after)) => !Arc::ptr_eq(before, after),
             (before, after) => before.is_some() || after.is_some(),
         };
@@ -263,7 +264,7 @@ impl Snapshot {
     }
 
     /// Visits every host, and every instance of the hosts that differ. Shared parts are recognised by their address.
-    pub(crate) fn all_differences<'a>(&'a self, older: &'a Self) -> Vec<Difference<'a>> {
+    pub(crate) fn all_differences<'a>(&'a self, older: &'a Self) -> Vec<InstanceDiff<'a>> {
         let mut differences = Vec::new();
         let by_name = |a: &&Arc<HostRecords>, b: &&Arc<HostRecords>| a.name.cmp(&b.name);
         let by_id = |a: &&Arc<Service>, b: &&Arc<Service>| a.id.cmp(&b.id);
@@ -281,7 +282,7 @@ impl Snapshot {
                 {
                     continue;
                 }
-                differences.push(Difference { before, after });
+                differences.push(InstanceDiff { before, after });
             }
         }
         differences

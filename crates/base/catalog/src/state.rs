@@ -27,8 +27,8 @@ use std::{
 
 use self::{deadlines::Deadlines, host_update::HostUpdate};
 use crate::{
-    Change, HostRecords, Locality, PortClaim, Service, Snapshot, Status, TOMBSTONE_LIFESPAN,
-    Timestamp, TunnelHost, Upkeep,
+    Change, ExpiryPolicy, HostRecords, Locality, PortClaim, Service, Snapshot, Status,
+    TOMBSTONE_LIFESPAN, Timestamp, TunnelHost,
     claims::{ClaimIndex, Claimants},
     entry::{Presence, RecordEntry, Validity, lifespan},
 };
@@ -42,7 +42,7 @@ pub const TOMBSTONES_MAX: usize = 256;
 pub const STALE_AFTER: Duration = Duration::from_secs(3 * 3600 + 60);
 /// Records timestamped further than this in the future are rejected: no later record could override
 /// them.
-pub const FUTURE_STAMP_MAX: Duration = Duration::from_secs(10 * 60);
+pub const FUTURE_TIMESTAMP_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// The time of an input, on both clocks: timestamps are compared with the wall clock, ages are
 /// measured with the monotonic one.
@@ -61,7 +61,7 @@ pub enum Author {
     Own,
     /// A peer. A timestamp far in the future is rejected, and a draining instance stays draining
     /// when it is reported merely alive: Go owners never gossip that they drain, so their next
-    /// refresh would undo it. Hosts under [`Upkeep::Membership`] announce both the start and the
+    /// refresh would undo it. Hosts under [`ExpiryPolicy::Membership`] announce both the start and the
     /// end of draining.
     Peer,
     /// The instance's own host. Treated like a peer, except that it knows which of its instances
@@ -81,11 +81,11 @@ pub enum MergeOutcome {
 
 /// Reason for rejecting a record. The state is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Rejected {
+pub enum RecordRejection {
     /// Older than [`STALE_AFTER`].
     #[error("its stamp {0} is more than 3 h 1 min old")]
     Stale(Timestamp),
-    /// Newer than [`FUTURE_STAMP_MAX`] from now.
+    /// Newer than [`FUTURE_TIMESTAMP_MAX`] from now.
     #[error("its stamp {0} is more than 10 min in the future; check that host's clock")]
     Future(Timestamp),
     /// The instance is unknown, and the record is not newer than [`Snapshot::dropped_until`].
@@ -97,12 +97,12 @@ pub enum Rejected {
     NoRoom,
 }
 
-/// All records this host knows. One task owns the state; all other tasks read [`State::snapshot`].
+/// All records this host knows. One task owns the state; all other tasks read [`CatalogState::snapshot`].
 ///
 /// A clone costs a few reference counts, regardless of the number of records, and shares everything with the original
 /// until one of them changes; then the two differ only in the path to that change.
 #[derive(Debug, Clone)]
-pub struct State {
+pub struct CatalogState {
     view: Snapshot,
     deadlines: Deadlines,
     claims: ClaimIndex,
@@ -110,7 +110,7 @@ pub struct State {
     limited: BTreeSet<Arc<str>>,
 }
 
-impl State {
+impl CatalogState {
     /// An empty state, seen from `hostname`.
     pub fn new(hostname: &str, cluster_name: &str) -> Self {
         Self {
@@ -138,15 +138,15 @@ impl State {
     ///
     /// # Errors
     /// The reason why the timestamp is rejected.
-    pub fn admit(&self, record: &Service, now: Now) -> Result<(), Rejected> {
+    pub fn check_timestamp(&self, record: &Service, now: Now) -> Result<(), RecordRejection> {
         // A host that is down is not in `members`, so the strict age limit applies to its late records.
         let needs_no_refresh =
-            self.view.members.get(&*record.hostname) == Some(&Upkeep::Membership);
+            self.view.members.get(&*record.hostname) == Some(&ExpiryPolicy::Membership);
         if !needs_no_refresh && record.updated < now.wall.minus(STALE_AFTER) {
-            return Err(Rejected::Stale(record.updated));
+            return Err(RecordRejection::Stale(record.updated));
         }
-        if record.updated > now.wall.plus(FUTURE_STAMP_MAX) {
-            return Err(Rejected::Future(record.updated));
+        if record.updated > now.wall.plus(FUTURE_TIMESTAMP_MAX) {
+            return Err(RecordRejection::Future(record.updated));
         }
         Ok(())
     }
@@ -161,10 +161,10 @@ impl State {
         record: impl Into<Arc<Service>>,
         author: Author,
         now: Now,
-    ) -> Result<MergeOutcome, Rejected> {
+    ) -> Result<MergeOutcome, RecordRejection> {
         let mut record = record.into();
         if author != Author::Own {
-            self.admit(&record, now)?;
+            self.check_timestamp(&record, now)?;
         }
         let host = self.view.hosts.get(&*record.hostname);
         if let Some(entry) = host.and_then(|host| host.entries.get(&*record.id)) {
@@ -176,7 +176,7 @@ impl State {
             if author != Author::Own
                 && stored.status == Status::Draining
                 && record.status == Status::Alive
-                && self.presence(&record.hostname) != Presence::Up(Upkeep::Membership)
+                && self.presence(&record.hostname) != Presence::Up(ExpiryPolicy::Membership)
             {
                 Arc::make_mut(&mut record).status = Status::Draining;
             }
@@ -186,11 +186,11 @@ impl State {
                 return Ok(MergeOutcome::Known);
             }
             if author == Author::Peer {
-                return Err(Rejected::Unconfirmed(record.updated));
+                return Err(RecordRejection::Unconfirmed(record.updated));
             }
         }
-        if author != Author::Own && host.is_some_and(|host| host.has_no_room_for(&record)) {
-            return Err(Rejected::NoRoom);
+        if author != Author::Own && host.is_some_and(|host| host.lacks_capacity_for(&record)) {
+            return Err(RecordRejection::NoRoom);
         }
         let name = match host {
             Some(host) => host.name.clone(),
@@ -227,15 +227,15 @@ impl State {
             wall: record.updated,
             monotonic,
         };
-        self.member_up(&record.hostname, Upkeep::Membership, now);
+        self.member_up(&record.hostname, ExpiryPolicy::Membership, now);
         // A duplicate that is not newer leaves the state unchanged.
         let _ = self.apply(record, Author::Own, now);
     }
 
     /// Marks a member as up after it has joined, returned or changed its expiry policy: readers see
     /// its records again as they are.
-    pub fn member_up(&mut self, name: &str, upkeep: Upkeep, now: Now) -> Vec<Change> {
-        self.set_up(name, upkeep, None, now)
+    pub fn member_up(&mut self, name: &str, upkeep: ExpiryPolicy, now: Now) -> Vec<Change> {
+        self.mark_up(name, upkeep, None, now)
     }
 
     /// Marks a member that is down as up, with an agent that has `started` at this time. Readers see older records of
@@ -245,13 +245,13 @@ impl State {
         if self.presence(name) != Presence::Down {
             return Vec::new();
         }
-        self.set_up(name, Upkeep::Membership, Some(started), now)
+        self.mark_up(name, ExpiryPolicy::Membership, Some(started), now)
     }
 
-    fn set_up(
+    fn mark_up(
         &mut self,
         name: &str,
-        upkeep: Upkeep,
+        upkeep: ExpiryPolicy,
         valid_since: Option<Timestamp>,
         now: Now,
     ) -> Vec<Change> {
@@ -403,7 +403,7 @@ impl State {
         changes
     }
 
-    /// Time at which [`State::expire`] next has work to do; `None` when nothing can expire.
+    /// Time at which [`CatalogState::expire`] next has work to do; `None` when nothing can expire.
     pub fn next_expiry(&self) -> Option<Instant> {
         let silences = self.view.silent.values().map(|host| host.deadline());
         silences.chain(self.deadlines.first()).min()
@@ -422,8 +422,8 @@ impl State {
     }
 
     /// Whether an existing instance has a conflicting claim, in any state.
-    pub fn has_rival(&self, claim: &PortClaim) -> bool {
-        self.claims.has_rival(claim)
+    pub fn has_conflict(&self, claim: &PortClaim) -> bool {
+        self.claims.has_conflict(claim)
     }
 
     /// The instances in a group, as readers see them.
@@ -465,8 +465,8 @@ impl State {
         self.update_host(name, presences, now.wall, |update| {
             for record in records {
                 let validity = match valid_since {
-                    Some(since) if record.updated < since && record.has_assigned_port() => {
-                        Validity::Doubted
+                    Some(since) if record.updated < since && record.has_ephemeral_port() => {
+                        Validity::Unverified
                     }
                     _ => Validity::Valid,
                 };

@@ -8,7 +8,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Fingerprint, Scope, Timestamp};
+use crate::{Fingerprint, GuestScope, Timestamp};
 
 /// What a proxy needs to know to admit a guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,7 +19,7 @@ pub struct GuestAccess {
     /// When the guest's invitation expires, by each member's own clock.
     pub until: Timestamp,
     /// The services that the guest may use.
-    pub only: Scope,
+    pub only: GuestScope,
 }
 
 /// A member that accepts tunnels.

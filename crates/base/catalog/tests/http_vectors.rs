@@ -15,7 +15,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{Author, Change, Now, Service, Snapshot, State, Status, Timestamp, Upkeep, json};
+use catalog::{
+    Author, CatalogState, Change, ExpiryPolicy, Now, Service, Snapshot, Status, Timestamp, json,
+};
 use serde_json::Value;
 
 fn vector(path: &str) -> String {
@@ -34,13 +36,13 @@ fn time(value: &Value) -> Timestamp {
 }
 
 /// State that received `records` at the time of the newest one, and that time.
-fn received(members: &[&str], records: Vec<Service>) -> (State, Now) {
+fn received(members: &[&str], records: Vec<Service>) -> (CatalogState, Now) {
     let wall = records.iter().map(|record| record.updated).max().unwrap();
     let monotonic = Instant::now();
     let now = Now { wall, monotonic };
-    let mut state = State::new("web-01", "lab");
+    let mut state = CatalogState::new("web-01", "lab");
     for member in members {
-        state.member_up(member, Upkeep::Refresh, now);
+        state.member_up(member, ExpiryPolicy::Refresh, now);
     }
     for record in records {
         state.apply(record, Author::Peer, now).unwrap();
@@ -138,7 +140,7 @@ fn services_after_host_death_match_recording() {
     let document: Value = serde_json::from_str(&recorded).unwrap();
     let mut snapshot = merged(records_by_name(&document["Services"]));
     let names = document["ClusterMembers"].as_object().unwrap().keys();
-    let members = names.map(|name| (Arc::from(name.as_str()), Upkeep::Refresh));
+    let members = names.map(|name| (Arc::from(name.as_str()), ExpiryPolicy::Refresh));
     snapshot.members = members.collect();
     assert_eq!(snapshot.members.size(), 2);
     assert_eq!(json::encode_services(&snapshot), recorded);
@@ -337,7 +339,7 @@ fn empty_snapshot_is_a_valid_document() {
     let mut alone = empty;
     alone
         .members
-        .insert_mut("web-01".into(), Upkeep::Membership);
+        .insert_mut("web-01".into(), ExpiryPolicy::Membership);
     assert!(
         json::encode_services(&alone)
             .contains("\"LastUpdated\": \"1970-01-01T00:00:00Z\",\n      \"ServiceCount\": 0\n")

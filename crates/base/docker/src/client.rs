@@ -5,7 +5,7 @@
 //! it always accepts its own. An unversioned path means the same version. Sources: the Docker
 //! Engine API reference, and the responses of Docker 20.10.
 
-mod changes;
+mod mutations;
 #[cfg(test)]
 mod tests;
 
@@ -31,12 +31,12 @@ use tokio_util::io::StreamReader;
 
 use crate::{
     endpoint::EngineEndpoint,
-    error::{EngineError, within},
+    error::{EngineError, with_timeout},
     response::Response,
-    transport::{Content, Transport},
+    transport::{RequestBody, Transport},
     types::{
-        self, Container, Description, EngineEvent, EventAction, Identified, Image, Info, Inspected,
-        LastRun, Listing, Network, Volume, Volumes, short_id,
+        self, Container, ContainerDetails, ContainerInspect, EngineEvent, EventAction, IdOnly,
+        Image, Info, LastRun, Listing, Network, Volume, Volumes, short_id,
     },
 };
 
@@ -85,7 +85,7 @@ pub struct DockerClient {
     software: Option<String>,
     /// See [`DockerClient::is_local`].
     is_local: bool,
-    /// See [`DockerClient::renews_ports`].
+    /// See [`DockerClient::reassigns_ports_on_restart`].
     renews_ports: bool,
     /// See [`DockerClient::is_rootless`]; `None` until the settings were read.
     is_rootless: Option<bool>,
@@ -97,16 +97,16 @@ pub struct DockerClient {
 impl DockerClient {
     /// A client for the engine at an endpoint.
     pub fn new(endpoint: EngineEndpoint, resolver: Resolver) -> Self {
-        Self::with(Transport::Socket { endpoint, resolver }, RESPONSE_TIMEOUT)
+        Self::with_transport(Transport::Socket { endpoint, resolver }, RESPONSE_TIMEOUT)
     }
 
     /// Creates a client that connects through the user's `docker` CLI. The first request starts
     /// that process; clones share it.
-    pub fn of_command_line(timeout: Duration) -> Self {
-        Self::with(Transport::CommandLine(Arc::default()), timeout)
+    pub fn via_cli(timeout: Duration) -> Self {
+        Self::with_transport(Transport::CommandLine(Arc::default()), timeout)
     }
 
-    fn with(transport: Transport, timeout: Duration) -> Self {
+    fn with_transport(transport: Transport, timeout: Duration) -> Self {
         Self {
             transport,
             version_prefix: String::new(),
@@ -155,7 +155,7 @@ impl DockerClient {
 
     /// Whether a restarted daemon stops the running containers and starts them with new ports, as
     /// Docker does without `live-restore`.
-    pub fn renews_ports(&self) -> bool {
+    pub fn reassigns_ports_on_restart(&self) -> bool {
         self.renews_ports
     }
 
@@ -179,7 +179,7 @@ impl DockerClient {
             Err(EngineError::Status { .. } | EngineError::NotFound { .. }) => return Ok(()),
             described => described?,
         };
-        self.renews_ports = info.renews_ports();
+        self.renews_ports = info.reassigns_ports_on_restart();
         self.is_rootless = Some(info.is_rootless());
         Ok(())
     }
@@ -188,7 +188,7 @@ impl DockerClient {
     pub async fn info(&self) -> Result<Info, EngineError> {
         let response = self.get(&format!("{}/info", self.version_prefix)).await?;
         let software = response.software();
-        let body = response.whole(INFO_BYTES_MAX).await?;
+        let body = response.read_body(INFO_BYTES_MAX).await?;
         let mut info: Info = serde_json::from_slice(&body).unwrap_or_default();
         info.is_podman = software
             .as_ref()
@@ -220,20 +220,20 @@ impl DockerClient {
     /// All containers with this label, stopped ones included.
     pub async fn list_labelled(&self, label: &str) -> Result<Vec<Container>, EngineError> {
         let path = format!("/containers/json?all=1&{}", query(&[Filter::Label(label)]));
-        Ok(types::listing(&self.fetch(&path, LISTING_BYTES_MAX).await?)?.containers)
+        Ok(types::parse_listing(&self.fetch(&path, LISTING_BYTES_MAX).await?)?.containers)
     }
 
     /// Subscribes to container events. With `since` (Unix nanoseconds by the daemon's clock), also
     /// replays past events as far as the daemon still has them.
     pub async fn events(&self, since: Option<i64>) -> Result<EventStream, EngineError> {
         const FILTER: &str = r#"{"type":["container","network","daemon","volume"],"event":["reload","create","start","die","died","stop","kill","destroy","remove","pause","unpause","rename","oom","health_status","connect","disconnect"]}"#;
-        self.events_of(FILTER, since).await
+        self.filtered_events(FILTER, since).await
     }
 
     /// Events of containers that are created or removed from now on.
-    pub async fn creations(&self) -> Result<EventStream, EngineError> {
+    pub async fn create_and_remove_events(&self) -> Result<EventStream, EngineError> {
         const FILTER: &str = r#"{"type":["container"],"event":["create","destroy","remove"]}"#;
-        self.events_of(FILTER, None).await
+        self.filtered_events(FILTER, None).await
     }
 
     /// Subscribes to the create, start, exit and remove events of containers with this label.
@@ -242,19 +242,19 @@ impl DockerClient {
             "create", "start", "die", "died", "stop", "destroy", "remove",
         ];
         let filter = json!({ "type": ["container"], "event": actions, "label": [label] });
-        self.events_of(&filter.to_string(), None).await
+        self.filtered_events(&filter.to_string(), None).await
     }
 
     /// The events that a [`RunTracker`](types::RunTracker) needs, and removals, of containers with this label. `since` is as
     /// for [`DockerClient::events`].
-    pub async fn runs_of_labelled(
+    pub async fn run_events_of_labelled(
         &self,
         label: &str,
         since: Option<i64>,
     ) -> Result<EventStream, EngineError> {
         let actions = [&RUN_EVENTS[..], &["destroy", "remove"]].concat();
         let filter = json!({ "type": ["container"], "event": actions, "label": [label] });
-        self.events_of(&filter.to_string(), since).await
+        self.filtered_events(&filter.to_string(), since).await
     }
 
     /// The last completed run of a container, from the engine's recent events.
@@ -267,16 +267,16 @@ impl DockerClient {
             now.as_secs(),
             now.subsec_nanos()
         );
-        let lines = within(PAST_EVENTS_TIMEOUT, self.fetch(&path, LISTING_BYTES_MAX)).await;
-        LastRun::of(
+        let lines = with_timeout(PAST_EVENTS_TIMEOUT, self.fetch(&path, LISTING_BYTES_MAX)).await;
+        LastRun::from_events(
             lines
                 .unwrap_or_default()
                 .split(|byte| *byte == b'\n')
-                .map(types::event),
+                .map(types::parse_event),
         )
     }
 
-    async fn events_of(
+    async fn filtered_events(
         &self,
         filter: &str,
         since: Option<i64>,
@@ -294,7 +294,7 @@ impl DockerClient {
 
     /// Checks that the daemon still responds.
     pub async fn ping(&self, limit: Duration) -> Result<(), EngineError> {
-        match within(limit, self.get("/_ping")).await {
+        match with_timeout(limit, self.get("/_ping")).await {
             // A Docker socket proxy may deny pings, but that still counts as a response.
             Ok(_) | Err(EngineError::Status { .. } | EngineError::NotFound { .. }) => Ok(()),
             Err(error) => Err(error),
@@ -302,7 +302,7 @@ impl DockerClient {
     }
 
     /// Inspects a container, running or not.
-    pub async fn describe(&self, id: &str) -> Result<Description, EngineError> {
+    pub async fn describe(&self, id: &str) -> Result<ContainerInspect, EngineError> {
         self.json(&container_path(id, "/json"), INSPECTED_BYTES_MAX)
             .await
     }
@@ -312,9 +312,9 @@ impl DockerClient {
     pub async fn describe_all(
         &self,
         filters: &[Filter<'_>],
-    ) -> Result<Vec<Description>, EngineError> {
+    ) -> Result<Vec<ContainerInspect>, EngineError> {
         let path = format!("/containers/json?all=1&{}", query(filters));
-        let listed: Option<Vec<Identified>> = self.json(&path, LISTING_BYTES_MAX).await?;
+        let listed: Option<Vec<IdOnly>> = self.json(&path, LISTING_BYTES_MAX).await?;
         let mut descriptions = Vec::new();
         for container in listed.unwrap_or_default() {
             match self.describe(&container.id).await {
@@ -326,27 +326,27 @@ impl DockerClient {
     }
 
     /// Inspects a container, and returns only the fields that the agent keeps.
-    pub async fn inspect(&self, id: &str) -> Result<Inspected, EngineError> {
-        self.describe(id).await.map(Inspected::from)
+    pub async fn inspect(&self, id: &str) -> Result<ContainerDetails, EngineError> {
+        self.describe(id).await.map(ContainerDetails::from)
     }
 
     /// Like [`Self::inspect`], but only logs errors. For callers that expect occasional failures,
     /// e.g. for a container that was just removed.
-    pub async fn try_inspect(&self, id: &str) -> Option<Inspected> {
+    pub async fn try_inspect(&self, id: &str) -> Option<ContainerDetails> {
         let container = short_id(id);
         let log = |error| tracing::debug!(container, %error, "cannot inspect a container");
         self.inspect(id).await.map_err(log).ok()
     }
 
     /// Returns a container's complete inspection as raw JSON, for copying its settings.
-    pub async fn document(&self, id: &str) -> Result<Value, EngineError> {
+    pub async fn inspect_raw(&self, id: &str) -> Result<Value, EngineError> {
         self.json(&container_path(id, "/json"), INSPECTED_BYTES_MAX)
             .await
     }
 
     /// Returns the raw inspections of a container and of its image.
-    pub async fn document_with_image(&self, id: &str) -> Result<(Value, Value), EngineError> {
-        let container = self.document(id).await?;
+    pub async fn inspect_raw_with_image(&self, id: &str) -> Result<(Value, Value), EngineError> {
+        let container = self.inspect_raw(id).await?;
         let path = image_path(container["Image"].as_str().unwrap_or_default(), "/json");
         Ok((container, self.json(&path, INSPECTED_BYTES_MAX).await?))
     }
@@ -424,11 +424,11 @@ impl DockerClient {
     /// GETs a path under the API version prefix, and returns the response body.
     async fn fetch(&self, path: &str, bytes_max: usize) -> Result<Bytes, EngineError> {
         let response = self.get(&format!("{}{path}", self.version_prefix)).await?;
-        response.whole(bytes_max).await
+        response.read_body(bytes_max).await
     }
 
     async fn listing(&mut self, path: &str) -> Result<Listing, EngineError> {
-        let mut listing = types::listing(&self.fetch(path, LISTING_BYTES_MAX).await?)?;
+        let mut listing = types::parse_listing(&self.fetch(path, LISTING_BYTES_MAX).await?)?;
         let untagged = listing.containers.iter_mut();
         let untagged = untagged.filter(|container| container.has_image_id());
         for container in untagged.filter(|container| !container.is_stopped()) {
@@ -452,7 +452,7 @@ impl DockerClient {
     /// Sends a GET, and returns a successful response whose body is still unread.
     async fn get(&self, path: &str) -> Result<Response, EngineError> {
         self.transport
-            .send(Method::GET, path, Content::None, self.timeout)
+            .send(Method::GET, path, RequestBody::None, self.timeout)
             .await
     }
 }
@@ -469,7 +469,7 @@ impl EventStream {
     pub async fn next(&mut self) -> Result<EngineEvent, EngineError> {
         loop {
             match self.lines.pop() {
-                Some(Line::Whole(line)) => return Ok(types::event(&line)),
+                Some(Line::Whole(line)) => return Ok(types::parse_event(&line)),
                 Some(Line::TooLong) => {
                     let reason = format!("it is longer than {EVENT_BYTES_MAX} bytes");
                     let action = EventAction::Unreadable(reason);

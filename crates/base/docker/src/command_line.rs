@@ -17,7 +17,7 @@ use hyper::{Method, Request, header::HOST, http::response::Parts};
 use net::http_connection::{Body, HttpConnection};
 use sys::{
     lock,
-    programs::program_output::{complaint, output_within, piped},
+    subprocess::program_output::{failure_message, output_with_timeout, piped_command},
 };
 use tokio::{
     process::{Child, Command},
@@ -37,7 +37,7 @@ const IDLE_MAX: usize = 16;
 
 /// The `docker` command, and its pool of idle connections.
 #[derive(Debug)]
-pub(crate) struct CommandLine {
+pub(crate) struct CliConnectionPool {
     program: Vec<&'static str>,
     idle: Mutex<Vec<Connection>>,
 }
@@ -52,18 +52,18 @@ struct Connection {
 
 /// A connection checked out of the pool while a response is being read.
 #[derive(Debug)]
-pub(crate) struct Lease {
+pub(crate) struct PooledConnection {
     connection: Box<Connection>,
-    owner: Arc<CommandLine>,
+    owner: Arc<CliConnectionPool>,
 }
 
-impl Default for CommandLine {
+impl Default for CliConnectionPool {
     fn default() -> Self {
         Self::new(vec!["docker"])
     }
 }
 
-impl CommandLine {
+impl CliConnectionPool {
     pub(crate) fn new(program: Vec<&'static str>) -> Self {
         Self {
             program,
@@ -75,7 +75,7 @@ impl CommandLine {
     pub(crate) async fn send(
         self: &Arc<Self>,
         request: Request<Full<Bytes>>,
-    ) -> Result<((Parts, Body), Lease), EngineError> {
+    ) -> Result<((Parts, Body), PooledConnection), EngineError> {
         if let Some(mut kept) = self.take_idle(request.method()).await {
             match kept.http.send(request.clone()).await {
                 Ok(answer) => return Ok((answer, self.lease(kept))),
@@ -103,15 +103,15 @@ impl CommandLine {
         is_usable.then_some(connection)
     }
 
-    fn lease(self: &Arc<Self>, connection: Connection) -> Lease {
-        Lease {
+    fn lease(self: &Arc<Self>, connection: Connection) -> PooledConnection {
+        PooledConnection {
             connection: Box::new(connection),
             owner: self.clone(),
         }
     }
 
     async fn failure(&self, connection: Connection, error: hyper::Error) -> EngineError {
-        let reason = self.reason_for_end(connection.process).await;
+        let reason = self.exit_reason(connection.process).await;
         reason.map_or_else(|| error.into(), EngineError::CommandLine)
     }
 
@@ -131,19 +131,19 @@ impl CommandLine {
     }
 
     /// Returns the error message of the `dial-stdio` process if it has failed.
-    async fn reason_for_end(&self, process: Child) -> Option<String> {
+    async fn exit_reason(&self, process: Child) -> Option<String> {
         let ended = timeout(CHECK_TIMEOUT, process.wait_with_output()).await;
-        let reason = complaint("docker", &ended.ok()?.ok()?)?;
+        let reason = failure_message("docker", &ended.ok()?.ok()?)?;
         // The errors of `dial-stdio` mention a "raw stream". Run an ordinary command to get the
         // message that users know, with its remedy.
-        match output_within(&mut self.command(&["ps", "--quiet"]), &[], CHECK_TIMEOUT).await {
-            Ok(Ok(output)) => complaint("docker", &output).or(Some(reason)),
+        match output_with_timeout(&mut self.command(&["ps", "--quiet"]), &[], CHECK_TIMEOUT).await {
+            Ok(Ok(output)) => failure_message("docker", &output).or(Some(reason)),
             _ => Some(reason),
         }
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = piped(&self.program);
+        let mut command = piped_command(&self.program);
         command.args(arguments);
         command
     }
@@ -154,12 +154,12 @@ impl Connection {
         let ping = Request::get("/_ping").header(HOST, AUTHORITY);
         let ping = ping.body(Full::default()).ok()?;
         let (_, body) = self.http.send(ping).await.ok()?;
-        body.whole(PING_BYTES_MAX, None).await.ok()?;
+        body.read_to_end(PING_BYTES_MAX, None).await.ok()?;
         self.http.is_open().await.then_some(())
     }
 }
 
-impl Lease {
+impl PooledConnection {
     /// Returns the connection to the pool. The whole response must have been read.
     pub(crate) fn release(self) {
         let mut idle = lock(&self.owner.idle);

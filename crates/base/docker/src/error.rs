@@ -26,7 +26,7 @@ pub enum EngineError {
     #[error("no answer within {} s", .0.as_secs_f32())]
     Timeout(Duration),
     /// The connection failed or did not speak HTTP.
-    #[error("the connection failed: {}", innermost(.0))]
+    #[error("the connection failed: {}", root_cause(.0))]
     Connection(#[from] hyper::Error),
     /// The `docker` CLI is missing, or cannot reach the daemon.
     #[error("{0}")]
@@ -73,7 +73,7 @@ fn first_line(message: &str) -> String {
 }
 
 /// The innermost cause: hyper's own text is only "client error".
-fn innermost(error: &hyper::Error) -> String {
+fn root_cause(error: &hyper::Error) -> String {
     let mut error: &dyn std::error::Error = error;
     while let Some(source) = error.source() {
         error = source;
@@ -82,7 +82,7 @@ fn innermost(error: &hyper::Error) -> String {
 }
 
 /// Limits the time of one or more requests.
-pub async fn within<T>(
+pub async fn with_timeout<T>(
     limit: Duration,
     requests: impl Future<Output = Result<T, EngineError>>,
 ) -> Result<T, EngineError> {

@@ -14,10 +14,10 @@ mod client;
 mod command_line;
 mod endpoint;
 mod error;
-mod old_mount;
-mod outage;
+mod remedies;
 mod response;
 mod signal;
+mod stale_mount;
 mod tls;
 mod transport;
 mod types;
@@ -25,7 +25,7 @@ mod types;
 pub use self::{
     client::{DockerClient, EventStream, Filter, ping_engine},
     endpoint::{Encryption, EngineEndpoint, InvalidEndpoint},
-    error::{EngineError, within},
+    error::{EngineError, with_timeout},
     signal::{KILL, is_stop_signal},
     types::*,
 };

@@ -7,7 +7,7 @@ use hyper::{StatusCode, header::SERVER, http::response::Parts};
 use net::http_connection::{Body, BodyError};
 use serde_json::Value;
 
-use crate::{command_line::Lease, error::EngineError};
+use crate::{command_line::PooledConnection, error::EngineError};
 
 /// Maximum length of an engine's name and version, in characters.
 const SOFTWARE_CHARS_MAX: usize = 64;
@@ -22,7 +22,7 @@ pub(crate) struct Response {
     /// Timeout for each chunk when reading the whole body.
     pub(crate) timeout: Duration,
     /// The connection, if it can serve another request.
-    pub(crate) lease: Option<Lease>,
+    pub(crate) lease: Option<PooledConnection>,
 }
 
 impl Response {
@@ -42,12 +42,12 @@ impl Response {
     }
 
     /// Fails with the engine's message unless the request for `path` has succeeded.
-    pub(crate) async fn successful(self, path: &str) -> Result<Self, EngineError> {
+    pub(crate) async fn error_for_status(self, path: &str) -> Result<Self, EngineError> {
         let status = self.head.status;
         if status.is_success() {
             return Ok(self);
         }
-        let message = message(&self.whole(MESSAGE_BYTES_MAX).await.unwrap_or_default());
+        let message = error_message(&self.read_body(MESSAGE_BYTES_MAX).await.unwrap_or_default());
         let path = path.split('?').next().unwrap_or(path).to_owned();
         Err(match status {
             StatusCode::NOT_FOUND => EngineError::NotFound { path, message },
@@ -64,12 +64,12 @@ impl Response {
         Ok(self.body.next().await?)
     }
 
-    pub(crate) async fn whole(self, bytes_max: usize) -> Result<Bytes, EngineError> {
-        let whole = self.body.whole(bytes_max, Some(self.timeout)).await;
+    pub(crate) async fn read_body(self, bytes_max: usize) -> Result<Bytes, EngineError> {
+        let whole = self.body.read_to_end(bytes_max, Some(self.timeout)).await;
         let whole = whole.map_err(|error| match error {
             BodyError::Http(error) => error.into(),
             BodyError::TooLong(bytes_max) => EngineError::TooLong(bytes_max),
-            BodyError::Silent(limit) => EngineError::Timeout(limit),
+            BodyError::IdleTimeout(limit) => EngineError::Timeout(limit),
         })?;
         if let Some(lease) = self.lease {
             lease.release();
@@ -87,7 +87,7 @@ fn is_version(text: &str) -> bool {
 }
 
 /// The `message` of an error body, or the body itself.
-fn message(body: &[u8]) -> String {
+fn error_message(body: &[u8]) -> String {
     let value: Option<Value> = serde_json::from_slice(body).ok();
     let message = value
         .as_ref()
@@ -121,8 +121,8 @@ mod tests {
 
     #[test]
     fn error_body_need_not_be_json() {
-        assert_eq!(message(br#"{"message":"too old"}"#), "too old");
-        assert_eq!(message(b"<html>"), "<html>");
-        assert_eq!(message(b""), "");
+        assert_eq!(error_message(br#"{"message":"too old"}"#), "too old");
+        assert_eq!(error_message(b"<html>"), "<html>");
+        assert_eq!(error_message(b""), "");
     }
 }

@@ -13,7 +13,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use net::{
     client_cert,
     pem::{self, PemError},
-    trusted_certs::{self, ValidNames},
+    trusted_certs::{self, NameCheck},
 };
 use sys::files::user_file;
 
@@ -42,13 +42,13 @@ pub(crate) async fn encrypt(
 }
 
 fn config(directory: Option<&Path>) -> Result<ClientConfig, String> {
-    let trust = |certificates| trusted_certs::client_config(certificates, ValidNames::Alternative);
+    let trust = |certificates| trusted_certs::client_config(certificates, NameCheck::Alternative);
     let Some(directory) = directory else {
-        let system = trusted_certs::system().map_err(|error| error.to_string())?;
+        let system = trusted_certs::load_system_roots().map_err(|error| error.to_string())?;
         return Ok(trust(system)?.with_no_client_auth());
     };
     let ca = directory.join("ca.pem");
-    let authorities = read(&ca, pem::authorities)?.ok_or_else(|| missing(&ca))?;
+    let authorities = read(&ca, pem::ca_bundle)?.ok_or_else(|| missing(&ca))?;
     let builder = trust(authorities).map_err(|error| format!("{}: {error}", ca.display()))?;
     let (cert, key) = (directory.join("cert.pem"), directory.join("key.pem"));
     match (

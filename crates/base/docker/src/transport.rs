@@ -15,11 +15,11 @@ use serde_json::Value;
 use tokio::net::{TcpStream, UnixStream};
 
 use crate::{
-    command_line::{self, CommandLine},
+    command_line::{self, CliConnectionPool},
     endpoint::{Encryption, EngineEndpoint},
-    error::{EngineError, within},
-    old_mount::is_old_mount,
+    error::{EngineError, with_timeout},
     response::Response,
+    stale_mount::is_stale_mount,
     tls,
 };
 
@@ -33,11 +33,11 @@ pub(crate) enum Transport {
         endpoint: EngineEndpoint,
         resolver: Resolver,
     },
-    CommandLine(Arc<CommandLine>),
+    CommandLine(Arc<CliConnectionPool>),
 }
 
 /// The body of a request.
-pub(crate) enum Content {
+pub(crate) enum RequestBody {
     None,
     Json(Value),
     Tar(Vec<u8>),
@@ -50,7 +50,7 @@ impl Transport {
         &'a self,
         method: Method,
         path: &'a str,
-        content: Content,
+        content: RequestBody,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Response, EngineError>> {
         let exchange = async move {
@@ -72,7 +72,12 @@ impl Transport {
                 lease,
             })
         };
-        Box::pin(async move { within(timeout, exchange).await?.successful(path).await })
+        Box::pin(async move {
+            with_timeout(timeout, exchange)
+                .await?
+                .error_for_status(path)
+                .await
+        })
     }
 
     /// Whether the engine is known to be at an address of this host.
@@ -93,7 +98,7 @@ impl Transport {
         &self,
         method: Method,
         path: &str,
-        content: Content,
+        content: RequestBody,
     ) -> Result<Request<Full<Bytes>>, EngineError> {
         let authority = match self {
             Self::Socket { endpoint, .. } => endpoint.authority(),
@@ -105,15 +110,15 @@ impl Transport {
             .header(HOST, authority)
             .header(USER_AGENT, concat!("sidecar/", env!("CARGO_PKG_VERSION")));
         let (head, body) = match content {
-            Content::None if method == Method::POST => {
+            RequestBody::None if method == Method::POST => {
                 (head.header(CONTENT_LENGTH, "0"), Vec::new())
             }
-            Content::None => (head, Vec::new()),
-            Content::Json(document) => (
+            RequestBody::None => (head, Vec::new()),
+            RequestBody::Json(document) => (
                 head.header(CONTENT_TYPE, "application/json"),
                 document.to_string().into_bytes(),
             ),
-            Content::Tar(archive) => (head.header(CONTENT_TYPE, "application/x-tar"), archive),
+            RequestBody::Tar(archive) => (head.header(CONTENT_TYPE, "application/x-tar"), archive),
         };
         head.body(body.into()).map_err(|error| {
             EngineError::Connect(io::Error::new(io::ErrorKind::InvalidInput, error))
@@ -128,7 +133,7 @@ async fn connect(
     Ok(match endpoint {
         EngineEndpoint::Unix(socket) => match UnixStream::connect(socket).await {
             Ok(stream) => HttpConnection::open(stream).await?,
-            Err(_) if is_old_mount(socket) => return Err(EngineError::OldMount),
+            Err(_) if is_stale_mount(socket) => return Err(EngineError::OldMount),
             Err(error) => return Err(EngineError::Connect(error)),
         },
         EngineEndpoint::Tcp {

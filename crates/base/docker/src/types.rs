@@ -23,19 +23,22 @@ mod state;
 mod tests;
 mod volume;
 
-pub(crate) use self::{container::Identified, event::event, log::log_text, volume::Volumes};
+pub(crate) use self::{container::IdOnly, event::parse_event, log::log_text, volume::Volumes};
 pub use self::{
-    container::{Container, Listing, PublishedPort, SERVICE_PORT, Unreadable, listing, short_id},
-    description::Description,
-    event::{CHOICE_PREFIX, EngineEvent, EventAction},
+    container::{
+        Container, Listing, PublishedPort, SERVICE_PORT, UndecodableContainer, parse_listing,
+        short_id,
+    },
+    description::ContainerInspect,
+    event::{EngineEvent, EventAction, PLACEMENT_VOLUME_PREFIX},
     exec::Exec,
     host_address::{HostAddress, without_brackets},
     image::Image,
     info::{EngineKind, Info},
-    inspection::{EngineHealth, Inspected, PortBinding},
+    inspection::{ContainerDetails, EngineHealth, PortBinding},
     last_run::{LastRun, RunTracker},
     mount::{ContainerMount, is_anonymous_volume, is_for_logs_or_sockets, is_scratch_path},
-    network::{Network, Pool},
+    network::{IpamPool, Network},
     restart_policy::RestartPolicy,
     state::{ContainerState, HealthState},
     volume::Volume,

@@ -22,7 +22,7 @@ pub(crate) enum Node {
     Action(Pipeline),
     Condition(Condition),
     Range(Range),
-    Template(Call),
+    Template(TemplateCall),
     Break,
     Continue,
 }
@@ -51,7 +51,7 @@ pub(crate) struct Range {
 
 /// A template invocation: `template`, or the call that `block` implies.
 #[derive(Debug)]
-pub(crate) struct Call {
+pub(crate) struct TemplateCall {
     pub(crate) name: String,
     pub(crate) pipeline: Option<Pipeline>,
     pub(crate) span: Span,

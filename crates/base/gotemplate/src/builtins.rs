@@ -13,13 +13,13 @@ use crate::{escape, printf};
 
 /// Error of a built-in function.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Failure {
+pub(crate) enum BuiltinError {
     Message(String),
     /// The resulting text is longer than a string may be.
     Overflow,
 }
 
-impl From<String> for Failure {
+impl From<String> for BuiltinError {
     fn from(message: String) -> Self {
         Self::Message(message)
     }
@@ -37,7 +37,7 @@ pub(crate) fn arity(name: &str) -> Option<(usize, bool)> {
 }
 
 /// Calls a function other than `and` and `or`. The number of arguments must match its arity.
-pub(crate) fn call(name: &str, arguments: &[Value]) -> Result<Value, Failure> {
+pub(crate) fn call(name: &str, arguments: &[Value]) -> Result<Value, BuiltinError> {
     let (first, others) = arguments.split_first().unwrap_or((&Value::Nil, &[]));
     let second = others.first().unwrap_or(&Value::Nil);
     Ok(match name {
@@ -49,17 +49,17 @@ pub(crate) fn call(name: &str, arguments: &[Value]) -> Result<Value, Failure> {
         // As in Go, `gt` and `ge` are the negations of `le` and `lt`, even for NaN.
         "gt" => (!order(first, second)?.is_some_and(Ordering::is_le)).into(),
         "ge" => (order(first, second)? != Some(Ordering::Less)).into(),
-        "html" => text_of(arguments, escape::html)?,
-        "js" => text_of(arguments, escape::js)?,
-        "urlquery" => text_of(arguments, escape::url_query)?,
+        "html" => escape_arguments(arguments, escape::html)?,
+        "js" => escape_arguments(arguments, escape::js)?,
+        "urlquery" => escape_arguments(arguments, escape::url_query)?,
         "index" => index(first, others)?,
         "len" => length(first)?,
         "not" => (!first.is_true()).into(),
-        "print" => made(|output| printf::print(arguments, output))?,
-        "println" => made(|output| printf::println(arguments, output))?,
+        "print" => capture_output(|output| printf::print(arguments, output))?,
+        "println" => capture_output(|output| printf::println(arguments, output))?,
         "printf" => {
             let format = first.as_str().unwrap_or_default();
-            made(|output| printf::printf(format, others, output))?
+            capture_output(|output| printf::printf(format, others, output))?
         }
         "slice" => slice(first, others)?,
         _ => return Err(format!("{name:?} is not a defined function").into()),
@@ -67,26 +67,29 @@ pub(crate) fn call(name: &str, arguments: &[Value]) -> Result<Value, Failure> {
 }
 
 /// Returns the text that `write` produces.
-fn made(write: impl FnOnce(&mut Output)) -> Result<Value, Failure> {
+fn capture_output(write: impl FnOnce(&mut Output)) -> Result<Value, BuiltinError> {
     let mut output = Output::new(OUTPUT_BYTES_MAX);
     write(&mut output);
     if output.overflowed() {
-        Err(Failure::Overflow)
+        Err(BuiltinError::Overflow)
     } else {
         Ok(output.into_text().into())
     }
 }
 
-fn text_of(arguments: &[Value], escape: fn(&str, &mut Output)) -> Result<Value, Failure> {
+fn escape_arguments(
+    arguments: &[Value],
+    escape: fn(&str, &mut Output),
+) -> Result<Value, BuiltinError> {
     if let [Value::String(text)] = arguments {
-        return made(|output| escape(text, output));
+        return capture_output(|output| escape(text, output));
     }
     let operands = Vec::from_iter(arguments.iter().map(|value| match value {
         Value::Nil => NO_VALUE.into(),
         value => value.clone(),
     }));
-    let plain = made(|output| printf::print(&operands, output))?;
-    made(|output| escape(plain.as_str().unwrap_or_default(), output))
+    let plain = capture_output(|output| printf::print(&operands, output))?;
+    capture_output(|output| escape(plain.as_str().unwrap_or_default(), output))
 }
 
 /// Output of an action without a value.
@@ -179,7 +182,7 @@ mod tests {
         numbers.iter().copied().map(Value::Int).collect()
     }
 
-    fn call(name: &str, arguments: &[Value]) -> Result<String, Failure> {
+    fn call(name: &str, arguments: &[Value]) -> Result<String, BuiltinError> {
         super::call(name, arguments).map(|value| value.to_string())
     }
 

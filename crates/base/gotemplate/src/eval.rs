@@ -3,24 +3,24 @@
 
 use crate::OUTPUT_BYTES_MAX;
 use crate::ast::{Command, Expression, Operand, Pipeline, Span};
-use crate::builtins::{self, Failure};
+use crate::builtins::{self, BuiltinError};
 use crate::error::Limit;
-use crate::exec::{Executed, Executor};
+use crate::exec::{ExecResult, Executor};
 use crate::function::Parameter;
 use crate::literal::Number;
 use crate::value::Value;
 
 /// Arguments of a function, method or field: operands, and the value of the pipeline's previous command.
 #[derive(Clone, Copy)]
-struct Given<'t, 'v> {
+struct CallArguments<'t, 'v> {
     operands: &'t [Operand],
     last: Option<&'v Value>,
     /// The whole command, for error messages.
     span: Span,
 }
 
-impl Given<'_, '_> {
-    fn nothing(span: Span) -> Self {
+impl CallArguments<'_, '_> {
+    fn empty(span: Span) -> Self {
         Self {
             operands: &[],
             last: None,
@@ -35,13 +35,13 @@ impl Given<'_, '_> {
 
 impl<'t> Executor<'t, '_> {
     /// Evaluates a pipeline. Its variables stay in scope.
-    pub(crate) fn pipeline(&mut self, dot: &Value, pipeline: &'t Pipeline) -> Executed<Value> {
+    pub(crate) fn pipeline(&mut self, dot: &Value, pipeline: &'t Pipeline) -> ExecResult<Value> {
         let mut last = None;
         for command in &pipeline.commands {
             last = Some(self.command(dot, command, last.as_ref())?);
         }
         let value = last.unwrap_or_default();
-        self.keep(pipeline, &value)?;
+        self.bind_variables(pipeline, &value)?;
         Ok(value)
     }
 
@@ -50,7 +50,7 @@ impl<'t> Executor<'t, '_> {
         dot: &Value,
         command: &'t Command,
         last: Option<&Value>,
-    ) -> Executed<Value> {
+    ) -> ExecResult<Value> {
         self.step(command.span, 0)?;
         let Some((first, operands)) = command.operands.split_first() else {
             return Ok(Value::Nil);
@@ -58,7 +58,7 @@ impl<'t> Executor<'t, '_> {
         self.operand(
             dot,
             first,
-            Given {
+            CallArguments {
                 operands,
                 last,
                 span: command.span,
@@ -71,8 +71,8 @@ impl<'t> Executor<'t, '_> {
         &mut self,
         dot: &Value,
         operand: &'t Operand,
-        given: Given<'t, '_>,
-    ) -> Executed<Value> {
+        given: CallArguments<'t, '_>,
+    ) -> ExecResult<Value> {
         let callable = match &operand.expression {
             Expression::Field(_) | Expression::Function(_) | Expression::Chain(..) => true,
             Expression::Variable(_, fields) => !fields.is_empty(),
@@ -89,7 +89,7 @@ impl<'t> Executor<'t, '_> {
             Expression::Dot => Ok(dot.clone()),
             Expression::Nil => Err(self.failure(operand.span, "nil is not a command")),
             Expression::Bool(truth) => Ok(Value::Bool(*truth)),
-            Expression::Number(number) => Ok(untyped(*number)),
+            Expression::Number(number) => Ok(default_typed_value(*number)),
             Expression::String(text) => Ok(Value::String(text.clone())),
             Expression::Field(fields) => self.fields(dot, dot.clone(), fields, operand.span, given),
             Expression::Variable(name, fields) => {
@@ -104,7 +104,7 @@ impl<'t> Executor<'t, '_> {
                 self.nested(pipeline.span, |executor| executor.pipeline(dot, pipeline))
             }
             Expression::Chain(inner, fields) => {
-                let value = self.operand(dot, inner, Given::nothing(inner.span))?;
+                let value = self.operand(dot, inner, CallArguments::empty(inner.span))?;
                 self.fields(dot, value, fields, operand.span, given)
             }
         }
@@ -117,12 +117,16 @@ impl<'t> Executor<'t, '_> {
         receiver: Value,
         fields: &'t [String],
         span: Span,
-        given: Given<'t, '_>,
-    ) -> Executed<Value> {
+        given: CallArguments<'t, '_>,
+    ) -> ExecResult<Value> {
         let mut value = receiver;
         for (index, name) in fields.iter().enumerate() {
             let is_last = index + 1 == fields.len();
-            let given = if is_last { given } else { Given::nothing(span) };
+            let given = if is_last {
+                given
+            } else {
+                CallArguments::empty(span)
+            };
             value = self.field(dot, &value, name, span, given)?;
         }
         Ok(value)
@@ -134,8 +138,8 @@ impl<'t> Executor<'t, '_> {
         receiver: &Value,
         name: &str,
         span: Span,
-        given: Given<'t, '_>,
-    ) -> Executed<Value> {
+        given: CallArguments<'t, '_>,
+    ) -> ExecResult<Value> {
         self.step(span, 0)?;
         if matches!(receiver, Value::Nil) {
             return Ok(Value::Nil);
@@ -155,7 +159,7 @@ impl<'t> Executor<'t, '_> {
             _ => None,
         };
         match called {
-            Some(Ok(value)) => return self.made(value, given.span),
+            Some(Ok(value)) => return self.charge_result(value, given.span),
             Some(Err(message)) => {
                 return Err(self.failure(span, format!("error calling {name}: {message}")));
             }
@@ -188,8 +192,8 @@ impl<'t> Executor<'t, '_> {
         dot: &Value,
         name: &str,
         span: Span,
-        given: Given<'t, '_>,
-    ) -> Executed<Value> {
+        given: CallArguments<'t, '_>,
+    ) -> ExecResult<Value> {
         let custom = self.functions.find(name);
         let arity = custom.map(|function| (function.parameters.len(), false));
         let Some((least, takes_more)) = arity.or_else(|| builtins::arity(name)) else {
@@ -216,13 +220,13 @@ impl<'t> Executor<'t, '_> {
             self.step(span, size_of_val::<[Value]>(items))?;
         }
         let result = match custom {
-            Some(function) => (function.closure)(&arguments).map_err(Failure::Message),
+            Some(function) => (function.closure)(&arguments).map_err(BuiltinError::Message),
             None => builtins::call(name, &arguments),
         };
         match result {
-            Ok(value) => self.made(value, given.span),
-            Err(Failure::Overflow) => Err(self.limit(given.span, Limit::Output)),
-            Err(Failure::Message(message)) => {
+            Ok(value) => self.charge_result(value, given.span),
+            Err(BuiltinError::Overflow) => Err(self.limit(given.span, Limit::Output)),
+            Err(BuiltinError::Message(message)) => {
                 Err(self.failure(given.span, format!("error calling {name}: {message}")))
             }
         }
@@ -230,7 +234,12 @@ impl<'t> Executor<'t, '_> {
 
     /// Returns the first argument that decides the result, or the last one. Later arguments are not
     /// evaluated.
-    fn and_or(&mut self, dot: &Value, decides: bool, given: Given<'t, '_>) -> Executed<Value> {
+    fn and_or(
+        &mut self,
+        dot: &Value,
+        decides: bool,
+        given: CallArguments<'t, '_>,
+    ) -> ExecResult<Value> {
         let mut value = Value::Nil;
         for operand in given.operands {
             value = self.argument(dot, operand, Parameter::Any)?;
@@ -246,15 +255,15 @@ impl<'t> Executor<'t, '_> {
         &mut self,
         dot: &Value,
         span: Span,
-        given: Given<'t, '_>,
+        given: CallArguments<'t, '_>,
         parameter: impl Fn(usize) -> Parameter,
-    ) -> Executed<Vec<Value>> {
+    ) -> ExecResult<Vec<Value>> {
         let mut arguments = Vec::with_capacity(given.count());
         for (position, operand) in given.operands.iter().enumerate() {
             arguments.push(self.argument(dot, operand, parameter(position))?);
         }
         if let Some(last) = given.last {
-            arguments.push(self.typed(last.clone(), parameter(given.operands.len()), span)?);
+            arguments.push(self.check_type(last.clone(), parameter(given.operands.len()), span)?);
         }
         Ok(arguments)
     }
@@ -265,7 +274,7 @@ impl<'t> Executor<'t, '_> {
         dot: &Value,
         operand: &'t Operand,
         parameter: Parameter,
-    ) -> Executed<Value> {
+    ) -> ExecResult<Value> {
         let span = operand.span;
         let literal_bytes = match &operand.expression {
             Expression::String(text) => text.len(),
@@ -282,12 +291,12 @@ impl<'t> Executor<'t, '_> {
             (Expression::String(text), Parameter::Any | Parameter::String) => {
                 Some(Value::String(text.clone()))
             }
-            (Expression::Number(number), Parameter::Any) => Some(untyped(*number)),
+            (Expression::Number(number), Parameter::Any) => Some(default_typed_value(*number)),
             (Expression::Number(number), Parameter::Int64) => number.integer.map(Value::Int64),
             (Expression::Bool(_) | Expression::String(_) | Expression::Number(_), _) => None,
             _ => {
-                let value = self.operand(dot, operand, Given::nothing(span))?;
-                return self.typed(value, parameter, span);
+                let value = self.operand(dot, operand, CallArguments::empty(span))?;
+                return self.check_type(value, parameter, span);
             }
         };
         value.ok_or_else(|| {
@@ -304,9 +313,9 @@ impl<'t> Executor<'t, '_> {
 
     /// Checks that `value` has the parameter's type. Its text counts as steps, since the function will read
     /// it.
-    fn typed(&mut self, value: Value, parameter: Parameter, span: Span) -> Executed<Value> {
+    fn check_type(&mut self, value: Value, parameter: Parameter, span: Span) -> ExecResult<Value> {
         self.step(span, text_bytes(&value))?;
-        if parameter.takes(&value) {
+        if parameter.accepts(&value) {
             return Ok(value);
         }
         let expected = parameter.type_name();
@@ -322,7 +331,7 @@ impl<'t> Executor<'t, '_> {
 
     /// Charges a call's resulting text against the step and size limits, so that no loop can
     /// produce unlimited text.
-    fn made(&mut self, value: Value, span: Span) -> Executed<Value> {
+    fn charge_result(&mut self, value: Value, span: Span) -> ExecResult<Value> {
         let bytes = text_bytes(&value);
         if bytes > OUTPUT_BYTES_MAX {
             return Err(self.limit(span, Limit::Output));
@@ -337,7 +346,7 @@ fn text_bytes(value: &Value) -> usize {
 }
 
 /// Converts a numeric literal to its default type, where no particular type is required.
-fn untyped(number: Number) -> Value {
+fn default_typed_value(number: Number) -> Value {
     match number.integer {
         Some(integer) if !number.written_as_float => Value::Int(integer),
         _ => Value::Float(number.float),

@@ -2,7 +2,7 @@
 //!
 //! The reference is Go's `text/template/exec.go`. Expressions are in `eval`.
 
-use crate::ast::{Call, Condition, List, Node, Pipeline, Range, Span};
+use crate::ast::{Condition, List, Node, Pipeline, Range, Span, TemplateCall};
 use crate::builtins::NO_VALUE;
 use crate::error::{ExecError, Limit};
 use crate::function::Functions;
@@ -15,14 +15,14 @@ use crate::{DEPTH_MAX, OUTPUT_BYTES_MAX, STEPS_MAX, Template};
 /// Bytes of text that count as one step.
 const STEP_BYTES: usize = 16;
 
-pub(crate) type Executed<T> = Result<T, ExecError>;
+pub(crate) type ExecResult<T> = Result<T, ExecError>;
 
 /// Executes the template that has the source's own name.
 pub(crate) fn execute(
     template: &Template,
     data: &Value,
     functions: &Functions<'_>,
-) -> Executed<String> {
+) -> ExecResult<String> {
     let mut executor = Executor {
         template,
         functions,
@@ -89,7 +89,7 @@ impl<'t> Executor<'t, '_> {
     }
 
     /// Counts one step, and one more for every [`STEP_BYTES`] bytes of text produced.
-    pub(crate) fn step(&mut self, span: Span, bytes: usize) -> Executed<()> {
+    pub(crate) fn step(&mut self, span: Span, bytes: usize) -> ExecResult<()> {
         self.steps += 1 + (bytes / STEP_BYTES) as u64;
         if self.steps > STEPS_MAX {
             Err(self.limit(span, Limit::Steps))
@@ -102,8 +102,8 @@ impl<'t> Executor<'t, '_> {
     pub(crate) fn nested<T>(
         &mut self,
         span: Span,
-        body: impl FnOnce(&mut Self) -> Executed<T>,
-    ) -> Executed<T> {
+        body: impl FnOnce(&mut Self) -> ExecResult<T>,
+    ) -> ExecResult<T> {
         if self.depth >= DEPTH_MAX {
             return Err(self.limit(span, Limit::Depth));
         }
@@ -122,7 +122,11 @@ impl<'t> Executor<'t, '_> {
     }
 
     /// Declares or assigns the variables of a pipeline.
-    pub(crate) fn keep(&mut self, pipeline: &'t Pipeline, value: &Value) -> Executed<()> {
+    pub(crate) fn bind_variables(
+        &mut self,
+        pipeline: &'t Pipeline,
+        value: &Value,
+    ) -> ExecResult<()> {
         for name in &pipeline.variables {
             if pipeline.assigns {
                 self.assign(name, value.clone(), pipeline.span)?;
@@ -133,7 +137,7 @@ impl<'t> Executor<'t, '_> {
         Ok(())
     }
 
-    fn assign(&mut self, name: &str, value: Value, span: Span) -> Executed<()> {
+    fn assign(&mut self, name: &str, value: Value, span: Span) -> ExecResult<()> {
         match self
             .variables
             .iter_mut()
@@ -148,7 +152,7 @@ impl<'t> Executor<'t, '_> {
         }
     }
 
-    fn list(&mut self, dot: &Value, list: &'t List) -> Executed<Flow> {
+    fn list(&mut self, dot: &Value, list: &'t List) -> ExecResult<Flow> {
         for node in list {
             let flow = match node {
                 Node::Text(span) => {
@@ -175,13 +179,13 @@ impl<'t> Executor<'t, '_> {
         Ok(Flow::Next)
     }
 
-    fn text(&mut self, span: Span) -> Executed<()> {
+    fn text(&mut self, span: Span) -> ExecResult<()> {
         self.step(span, 0)?;
         self.output.push_str(self.source(span));
-        self.written(span)
+        self.check_output_limit(span)
     }
 
-    fn written(&self, span: Span) -> Executed<()> {
+    fn check_output_limit(&self, span: Span) -> ExecResult<()> {
         if self.output.overflowed() {
             Err(self.limit(span, Limit::Output))
         } else {
@@ -189,7 +193,7 @@ impl<'t> Executor<'t, '_> {
         }
     }
 
-    fn action(&mut self, dot: &Value, pipeline: &'t Pipeline) -> Executed<()> {
+    fn action(&mut self, dot: &Value, pipeline: &'t Pipeline) -> ExecResult<()> {
         let value = self.pipeline(dot, pipeline)?;
         if !pipeline.variables.is_empty() {
             return Ok(());
@@ -198,10 +202,10 @@ impl<'t> Executor<'t, '_> {
             Value::Nil => self.output.push_str(NO_VALUE),
             value => printf::print_value(&value, &mut self.output),
         }
-        self.written(pipeline.span)
+        self.check_output_limit(pipeline.span)
     }
 
-    fn condition(&mut self, dot: &Value, condition: &'t Condition) -> Executed<Flow> {
+    fn condition(&mut self, dot: &Value, condition: &'t Condition) -> ExecResult<Flow> {
         let scope = self.variables.len();
         let mut chosen = (&condition.otherwise, dot.clone());
         let mut span = Span::default();
@@ -220,7 +224,7 @@ impl<'t> Executor<'t, '_> {
         Ok(flow)
     }
 
-    fn range(&mut self, dot: &Value, range: &'t Range) -> Executed<Flow> {
+    fn range(&mut self, dot: &Value, range: &'t Range) -> ExecResult<Flow> {
         let scope = self.variables.len();
         let value = self.pipeline(dot, &range.pipeline)?;
         let inner = self.variables.len();
@@ -275,7 +279,7 @@ impl<'t> Executor<'t, '_> {
         inner: usize,
         key: Option<Value>,
         element: &Value,
-    ) -> Executed<Flow> {
+    ) -> ExecResult<Flow> {
         let pipeline = &range.pipeline;
         self.step(pipeline.span, 0)?;
         let turn = match pipeline.variables.as_slice() {
@@ -293,7 +297,7 @@ impl<'t> Executor<'t, '_> {
         Ok(flow)
     }
 
-    fn template(&mut self, dot: &Value, call: &'t Call) -> Executed<()> {
+    fn template(&mut self, dot: &Value, call: &'t TemplateCall) -> ExecResult<()> {
         let Some((name, list)) = self.template.templates.get_key_value(&call.name) else {
             let message = format!("template {:?} not defined", call.name);
             return Err(self.failure(call.span, message));

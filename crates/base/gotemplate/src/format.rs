@@ -9,7 +9,7 @@ use crate::{escape, float};
 
 /// A directive without its argument: flags, width, precision and verb.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Spec {
+pub(crate) struct FormatSpec {
     pub(crate) verb: char,
     pub(crate) minus: bool,
     pub(crate) plus: bool,
@@ -20,8 +20,8 @@ pub(crate) struct Spec {
     pub(crate) precision: Option<usize>,
 }
 
-impl Spec {
-    pub(crate) fn of(verb: char) -> Self {
+impl FormatSpec {
+    pub(crate) fn for_verb(verb: char) -> Self {
         Self {
             verb,
             ..Self::default()
@@ -267,7 +267,7 @@ pub(crate) fn write_with_type(value: &Value, output: &mut Output) {
         output.push_str(&value.type_name());
         output.push('=');
     }
-    Spec::of('v').write(value, output);
+    FormatSpec::for_verb('v').write(value, output);
 }
 
 fn character(number: i64) -> char {

@@ -30,7 +30,7 @@ impl Parameter {
         }
     }
 
-    pub(crate) fn takes(self, value: &Value) -> bool {
+    pub(crate) fn accepts(self, value: &Value) -> bool {
         match (self, value) {
             (Self::Any, _) | (Self::Int64, Value::Int64(_)) | (Self::String, Value::String(_)) => {
                 true

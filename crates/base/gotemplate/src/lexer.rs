@@ -108,7 +108,7 @@ struct Lexer<'s> {
     list: Vec<Token>,
 }
 
-type Lexed = Result<(), String>;
+type LexResult = Result<(), String>;
 
 impl Lexer<'_> {
     fn emit(&mut self, kind: TokenKind) {
@@ -147,7 +147,7 @@ impl Lexer<'_> {
     }
 
     /// Reads literal text and the actions within it.
-    fn text(&mut self) -> Lexed {
+    fn text(&mut self) -> LexResult {
         loop {
             let Some(offset) = self.source[self.position..].find(LEFT) else {
                 self.position = self.bytes.len();
@@ -173,7 +173,7 @@ impl Lexer<'_> {
         }
     }
 
-    fn left_delim(&mut self) -> Lexed {
+    fn left_delim(&mut self) -> LexResult {
         self.position += LEFT.len();
         let marker = if has_left_trim(self.rest()) {
             TRIM_MARKER_BYTES
@@ -191,7 +191,7 @@ impl Lexer<'_> {
         self.action()
     }
 
-    fn comment(&mut self) -> Lexed {
+    fn comment(&mut self) -> LexResult {
         self.position += COMMENT_START.len();
         let Some(end) = self.source[self.position..].find(COMMENT_END) else {
             return Err("unclosed comment".to_owned());
@@ -218,7 +218,7 @@ impl Lexer<'_> {
     }
 
     /// Reads the inside of an action, including its closing delimiter.
-    fn action(&mut self) -> Lexed {
+    fn action(&mut self) -> LexResult {
         loop {
             if let Some(trim) = right_delim(self.rest()) {
                 if self.paren_depth > 0 {
@@ -237,7 +237,7 @@ impl Lexer<'_> {
         }
     }
 
-    fn inside_action(&mut self) -> Lexed {
+    fn inside_action(&mut self) -> LexResult {
         let Some(first) = self.next() else {
             return Err("unclosed action".to_owned());
         };
@@ -295,7 +295,7 @@ impl Lexer<'_> {
         }
     }
 
-    fn quoted(&mut self, quote: char, kind: TokenKind, unterminated: &str) -> Lexed {
+    fn quoted(&mut self, quote: char, kind: TokenKind, unterminated: &str) -> LexResult {
         loop {
             match self.next() {
                 Some('\\') => match self.next() {
@@ -311,7 +311,7 @@ impl Lexer<'_> {
         Ok(())
     }
 
-    fn field_or_variable(&mut self, kind: TokenKind) -> Lexed {
+    fn field_or_variable(&mut self, kind: TokenKind) -> LexResult {
         if self.at_terminator() {
             self.emit(if kind == TokenKind::Field {
                 TokenKind::Dot
@@ -325,7 +325,7 @@ impl Lexer<'_> {
         Ok(())
     }
 
-    fn word(&mut self) -> Lexed {
+    fn word(&mut self) -> LexResult {
         while self.peek().is_some_and(is_alphanumeric) {
             self.next();
         }
@@ -335,7 +335,7 @@ impl Lexer<'_> {
         }
     }
 
-    fn identifier(&mut self) -> Lexed {
+    fn identifier(&mut self) -> LexResult {
         self.word()?;
         self.emit(match &self.source[self.start..self.position] {
             "block" => TokenKind::Block,
@@ -356,7 +356,7 @@ impl Lexer<'_> {
     }
 
     /// Reads the characters of a number. The parser checks whether it is valid.
-    fn number(&mut self) -> Lexed {
+    fn number(&mut self) -> LexResult {
         self.position = self.start;
         self.accept("+-");
         let mut digits = "0123456789_";

@@ -50,7 +50,7 @@ pub use error::{ExecError, Limit, ParseError};
 pub use function::{Functions, Parameter};
 pub use literal::split_radix;
 pub use time::{Duration, Time};
-pub use value::{Map, Named, Object, Record, Value};
+pub use value::{Map, NamedInt, Object, Record, Value};
 
 /// Maximum size of a source, in bytes. Far above any HAProxy template written by hand.
 pub const SOURCE_BYTES_MAX: usize = 1024 * 1024;

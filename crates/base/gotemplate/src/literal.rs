@@ -110,8 +110,8 @@ pub(crate) fn character(text: &str) -> Result<Number, String> {
         return Err(malformed());
     }
     let code = match unit {
-        Unit::Char(c) => i64::from(u32::from(c)),
-        Unit::Byte(b) => i64::from(b),
+        CharOrByte::Char(c) => i64::from(u32::from(c)),
+        CharOrByte::Byte(b) => i64::from(b),
     };
     Ok(code.into())
 }
@@ -126,8 +126,8 @@ pub(crate) fn quoted(text: &str) -> Result<String, String> {
     while !rest.is_empty() {
         let (unit, after) = unquote_char(rest, '"').ok_or_else(invalid)?;
         match unit {
-            Unit::Char(c) => bytes.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes()),
-            Unit::Byte(b) => bytes.push(b),
+            CharOrByte::Char(c) => bytes.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes()),
+            CharOrByte::Byte(b) => bytes.push(b),
         }
         rest = after;
     }
@@ -139,24 +139,24 @@ pub(crate) fn raw(text: &str) -> String {
     text.trim_matches('`').replace('\r', "")
 }
 
-enum Unit {
+enum CharOrByte {
     Char(char),
     /// From `\x` or an octal escape: one byte of a string, not a character.
     Byte(u8),
 }
 
-fn unquote_char(text: &str, quote: char) -> Option<(Unit, &str)> {
+fn unquote_char(text: &str, quote: char) -> Option<(CharOrByte, &str)> {
     let mut chars = text.chars();
     let first = chars.next()?;
     if first == quote {
         return None;
     }
     if first != '\\' {
-        return Some((Unit::Char(first), chars.as_str()));
+        return Some((CharOrByte::Char(first), chars.as_str()));
     }
     let escape = chars.next()?;
     let rest = chars.as_str();
-    let simple = |c| Some((Unit::Char(c), rest));
+    let simple = |c| Some((CharOrByte::Char(c), rest));
     match escape {
         'a' => simple('\u{7}'),
         'b' => simple('\u{8}'),
@@ -169,15 +169,15 @@ fn unquote_char(text: &str, quote: char) -> Option<(Unit, &str)> {
         '\'' | '"' if escape == quote => simple(quote),
         'x' => {
             let (code, rest) = digits(rest, 2, 16)?;
-            Some((Unit::Byte(u8::try_from(code).ok()?), rest))
+            Some((CharOrByte::Byte(u8::try_from(code).ok()?), rest))
         }
         'u' | 'U' => {
             let (code, rest) = digits(rest, if escape == 'u' { 4 } else { 8 }, 16)?;
-            Some((Unit::Char(char::from_u32(code)?), rest))
+            Some((CharOrByte::Char(char::from_u32(code)?), rest))
         }
         '0'..='7' => {
             let (code, rest) = digits(&text[1..], 3, 8)?;
-            Some((Unit::Byte(u8::try_from(code).ok()?), rest))
+            Some((CharOrByte::Byte(u8::try_from(code).ok()?), rest))
         }
         _ => None,
     }

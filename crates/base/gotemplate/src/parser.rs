@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use crate::ast::{Branch, Call, Condition, List, Node, Pipeline, Range, Span};
+use crate::ast::{Branch, Condition, List, Node, Pipeline, Range, Span, TemplateCall};
 use crate::error::ParseError;
 use crate::lexer::{Token, TokenKind, Tokens, tokenize};
 use crate::{DEPTH_MAX, SOURCE_BYTES_MAX, literal};
@@ -14,7 +14,7 @@ use crate::{DEPTH_MAX, SOURCE_BYTES_MAX, literal};
 /// time.
 pub(crate) const VARIABLES_MAX: usize = 1_000;
 
-pub(crate) type Parsed<T> = Result<T, ParseError>;
+pub(crate) type ParseResult<T> = Result<T, ParseError>;
 
 /// Parses `source` into its templates: the one called `name` and every `define` and `block`.
 pub(crate) fn parse(
@@ -161,7 +161,7 @@ impl<'s> Parser<'s> {
         }
     }
 
-    pub(crate) fn expect(&mut self, kind: TokenKind, context: &str) -> Parsed<()> {
+    pub(crate) fn expect(&mut self, kind: TokenKind, context: &str) -> ParseResult<()> {
         let token = self.next_non_space();
         if token.kind == kind {
             Ok(())
@@ -171,7 +171,10 @@ impl<'s> Parser<'s> {
     }
 
     /// Runs `parse` one level deeper, or fails at the maximum depth.
-    pub(crate) fn nested<T>(&mut self, parse: impl FnOnce(&mut Self) -> Parsed<T>) -> Parsed<T> {
+    pub(crate) fn nested<T>(
+        &mut self,
+        parse: impl FnOnce(&mut Self) -> ParseResult<T>,
+    ) -> ParseResult<T> {
         if self.depth >= DEPTH_MAX {
             return Err(self.failure(format!("nesting exceeds {DEPTH_MAX} levels")));
         }
@@ -181,7 +184,7 @@ impl<'s> Parser<'s> {
         parsed
     }
 
-    fn file(&mut self) -> Parsed<()> {
+    fn file(&mut self) -> ParseResult<()> {
         let mut list = List::new();
         while self.peek().kind != TokenKind::Eof {
             if self.definition()? {
@@ -198,7 +201,7 @@ impl<'s> Parser<'s> {
     }
 
     /// Parses `{{define "name"}}…{{end}}`, which is allowed only outside of all other structures.
-    fn definition(&mut self) -> Parsed<bool> {
+    fn definition(&mut self) -> ParseResult<bool> {
         let start = self.position;
         if self.next().kind != TokenKind::LeftDelim
             || self.next_non_space().kind != TokenKind::Define
@@ -214,7 +217,7 @@ impl<'s> Parser<'s> {
     }
 
     /// Parses the body of a `define` or `block`. It has access to no variable but `$` and to no enclosing loop.
-    fn separate_body(&mut self, context: &str) -> Parsed<List> {
+    fn separate_body(&mut self, context: &str) -> ParseResult<List> {
         let variables = std::mem::replace(&mut self.variables, vec!["$".to_owned()]);
         let range_depth = std::mem::take(&mut self.range_depth);
         let (list, terminator) = self.list()?;
@@ -227,7 +230,7 @@ impl<'s> Parser<'s> {
     }
 
     /// Adds a template. A blank one neither replaces another nor prevents its definition.
-    fn add(&mut self, name: &str, list: List) -> Parsed<()> {
+    fn add(&mut self, name: &str, list: List) -> ParseResult<()> {
         match self.templates.get(name) {
             Some(existing) if !self.is_blank(existing) => {
                 if !self.is_blank(&list) {
@@ -251,7 +254,7 @@ impl<'s> Parser<'s> {
         })
     }
 
-    fn template_name(&mut self, context: &str) -> Parsed<String> {
+    fn template_name(&mut self, context: &str) -> ParseResult<String> {
         let token = self.next_non_space();
         match token.kind {
             TokenKind::QuotedString => {
@@ -263,7 +266,7 @@ impl<'s> Parser<'s> {
     }
 
     /// Parses nodes up to and including the `{{end}}` or `{{else` that ends them.
-    fn list(&mut self) -> Parsed<(List, Terminator)> {
+    fn list(&mut self) -> ParseResult<(List, Terminator)> {
         self.nested(|parser| {
             let mut list = List::new();
             while parser.peek_non_space().kind != TokenKind::Eof {
@@ -276,7 +279,7 @@ impl<'s> Parser<'s> {
         })
     }
 
-    fn item(&mut self) -> Parsed<Item> {
+    fn item(&mut self) -> ParseResult<Item> {
         let token = self.next_non_space();
         match token.kind {
             TokenKind::Text => Ok(Item::Node(Node::Text(Span {
@@ -288,13 +291,13 @@ impl<'s> Parser<'s> {
         }
     }
 
-    fn action(&mut self) -> Parsed<Item> {
+    fn action(&mut self) -> ParseResult<Item> {
         let before = self.position;
         let token = self.next_non_space();
         let node = match token.kind {
             TokenKind::Block => self.block()?,
-            TokenKind::Break => self.loop_word("{{break}}", Node::Break)?,
-            TokenKind::Continue => self.loop_word("{{continue}}", Node::Continue)?,
+            TokenKind::Break => self.loop_keyword("{{break}}", Node::Break)?,
+            TokenKind::Continue => self.loop_keyword("{{continue}}", Node::Continue)?,
             TokenKind::Else => {
                 if !matches!(self.peek_non_space().kind, TokenKind::If | TokenKind::With) {
                     self.expect(TokenKind::RightDelim, "else")?;
@@ -316,7 +319,7 @@ impl<'s> Parser<'s> {
         Ok(Item::Node(node))
     }
 
-    fn loop_word(&mut self, word: &str, node: Node) -> Parsed<Node> {
+    fn loop_keyword(&mut self, word: &str, node: Node) -> ParseResult<Node> {
         self.expect(TokenKind::RightDelim, word)?;
         if self.range_depth == 0 {
             return Err(self.failure(format!("{word} outside {{{{range}}}}")));
@@ -324,7 +327,7 @@ impl<'s> Parser<'s> {
         Ok(node)
     }
 
-    fn condition(&mut self, word: TokenKind) -> Parsed<Node> {
+    fn condition(&mut self, word: TokenKind) -> ParseResult<Node> {
         let scope = self.variables.len();
         let sets_dot = word == TokenKind::With;
         let context = if sets_dot { "with" } else { "if" };
@@ -355,7 +358,7 @@ impl<'s> Parser<'s> {
         }))
     }
 
-    fn last_else(&mut self) -> Parsed<List> {
+    fn last_else(&mut self) -> ParseResult<List> {
         let (list, terminator) = self.list()?;
         if terminator != Terminator::End {
             return Err(self.failure(format!("expected end; found {}", terminator.text())));
@@ -363,7 +366,7 @@ impl<'s> Parser<'s> {
         Ok(list)
     }
 
-    fn range(&mut self) -> Parsed<Node> {
+    fn range(&mut self) -> ParseResult<Node> {
         let scope = self.variables.len();
         let pipeline = self.pipeline("range", TokenKind::RightDelim)?;
         self.range_depth += 1;
@@ -382,7 +385,7 @@ impl<'s> Parser<'s> {
         }))
     }
 
-    fn template(&mut self) -> Parsed<Node> {
+    fn template(&mut self) -> ParseResult<Node> {
         let start = self.peek_non_space().start;
         let name = self.template_name("template clause")?;
         let pipeline = if self.peek_non_space().kind == TokenKind::RightDelim {
@@ -391,21 +394,21 @@ impl<'s> Parser<'s> {
         } else {
             Some(self.pipeline("template clause", TokenKind::RightDelim)?)
         };
-        Ok(Node::Template(Call {
+        Ok(Node::Template(TemplateCall {
             name,
             pipeline,
             span: self.span_from(start),
         }))
     }
 
-    fn block(&mut self) -> Parsed<Node> {
+    fn block(&mut self) -> ParseResult<Node> {
         let start = self.peek_non_space().start;
         let name = self.template_name("block clause")?;
         let pipeline: Pipeline = self.pipeline("block clause", TokenKind::RightDelim)?;
         let span = self.span_from(start);
         let list = self.separate_body("block clause")?;
         self.add(&name, list)?;
-        Ok(Node::Template(Call {
+        Ok(Node::Template(TemplateCall {
             name,
             pipeline: Some(pipeline),
             span,

@@ -5,12 +5,12 @@ use crate::ast::{Command, Expression, Operand, Pipeline, Span};
 use crate::builtins;
 use crate::lexer::{Token, TokenKind};
 use crate::literal;
-use crate::parser::{Parsed, Parser, VARIABLES_MAX};
+use crate::parser::{ParseResult, Parser, VARIABLES_MAX};
 
 impl Parser<'_> {
     /// Parses a pipeline up to and including the token `end`. The variables that it declares stay
     /// in scope.
-    pub(crate) fn pipeline(&mut self, context: &str, end: TokenKind) -> Parsed<Pipeline> {
+    pub(crate) fn pipeline(&mut self, context: &str, end: TokenKind) -> ParseResult<Pipeline> {
         let start = self.peek_non_space().start;
         let (variables, assigns) = self.variables_of_pipeline(context)?;
         let mut commands = Vec::new();
@@ -56,7 +56,7 @@ impl Parser<'_> {
     }
 
     /// Parses `$x :=`, `$x =` and, in a range, `$k, $v :=`.
-    fn variables_of_pipeline(&mut self, context: &str) -> Parsed<(Vec<String>, bool)> {
+    fn variables_of_pipeline(&mut self, context: &str) -> ParseResult<(Vec<String>, bool)> {
         let mut variables = Vec::new();
         loop {
             let before = self.position();
@@ -91,7 +91,7 @@ impl Parser<'_> {
         }
     }
 
-    fn declare(&mut self, token: Token, variables: &mut Vec<String>) -> Parsed<()> {
+    fn declare(&mut self, token: Token, variables: &mut Vec<String>) -> ParseResult<()> {
         if self.variables.len() >= VARIABLES_MAX {
             return Err(self.failure(format!("more than {VARIABLES_MAX} variables in scope")));
         }
@@ -103,7 +103,7 @@ impl Parser<'_> {
 
     /// Parses operands separated by white space, up to the end of the pipeline or including a
     /// following `|`.
-    fn command(&mut self) -> Parsed<Command> {
+    fn command(&mut self) -> ParseResult<Command> {
         let start = self.peek_non_space().start;
         let mut operands: Vec<Operand> = Vec::new();
         loop {
@@ -132,7 +132,7 @@ impl Parser<'_> {
     }
 
     /// Parses a term and the fields that follow it.
-    fn operand(&mut self) -> Parsed<Option<Operand>> {
+    fn operand(&mut self) -> ParseResult<Option<Operand>> {
         let start = self.peek_non_space().start;
         let Some(expression) = self.term()? else {
             return Ok(None);
@@ -171,7 +171,7 @@ impl Parser<'_> {
         }))
     }
 
-    fn term(&mut self) -> Parsed<Option<Expression>> {
+    fn term(&mut self) -> ParseResult<Option<Expression>> {
         let before = self.position();
         let token = self.next_non_space();
         let text = self.text(token);

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use crate::format::{Spec, write_with_type};
+use crate::format::{FormatSpec, write_with_type};
 use crate::output::Output;
 use crate::value::Value;
 
@@ -24,7 +24,7 @@ impl fmt::Display for Value {
 
 /// Formats `value` as `%v`.
 pub(crate) fn print_value(value: &Value, output: &mut Output) {
-    Spec::of('v').write(value, output);
+    FormatSpec::for_verb('v').write(value, output);
 }
 
 /// `fmt.Sprint`: adds a space between two arguments if neither is a string.
@@ -92,7 +92,7 @@ impl Printer<'_> {
 
     /// Formats one directive, starting after its percent sign.
     fn directive(&mut self, output: &mut Output) {
-        let mut spec = Spec::of('v');
+        let mut spec = FormatSpec::for_verb('v');
         self.good_index = true;
         self.flags(&mut spec);
         let mut after_index = self.index();
@@ -137,7 +137,7 @@ impl Printer<'_> {
         self.verb(spec, output);
     }
 
-    fn flags(&mut self, spec: &mut Spec) {
+    fn flags(&mut self, spec: &mut FormatSpec) {
         loop {
             match self.peek() {
                 Some(b'#') => spec.sharp = true,
@@ -151,7 +151,7 @@ impl Printer<'_> {
         }
     }
 
-    fn verb(&mut self, mut spec: Spec, output: &mut Output) {
+    fn verb(&mut self, mut spec: FormatSpec, output: &mut Output) {
         let Some(verb) = self.format[self.position..].chars().next() else {
             output.push_str("%!(NOVERB)");
             return;

@@ -4,7 +4,7 @@ use jiff::SignedDuration;
 
 use crate::time::{Duration, SECOND, Time};
 use crate::time_format;
-use crate::value::{Named, Value};
+use crate::value::{NamedInt, Value};
 
 /// Go's zero time, the start of the year 1, in Unix seconds.
 const YEAR_ONE_SECONDS: i128 = -62_135_596_800;
@@ -13,22 +13,24 @@ impl Time {
     /// Calls a method of `time.Time`; `None` if it does not exist.
     pub(crate) fn call(self, method: &str, arguments: &[Value]) -> Option<Result<Value, String>> {
         if let Some(value) = self.nullary(method) {
-            return Some(none(method, arguments).map(|()| value));
+            return Some(expect_no_arguments(method, arguments).map(|()| value));
         }
-        let order =
-            || one(method, arguments, time).map(|other| self.timestamp.cmp(&other.timestamp));
+        let order = || {
+            single_argument(method, arguments, as_time)
+                .map(|other| self.timestamp.cmp(&other.timestamp))
+        };
         let result = match method {
-            "Add" => one(method, arguments, duration).and_then(|by| self.add(by)),
+            "Add" => single_argument(method, arguments, as_duration).and_then(|by| self.add(by)),
             "AddDate" => self.add_date(arguments),
             "After" => order().map(|order| order.is_gt().into()),
             "Before" => order().map(|order| order.is_lt().into()),
             "Compare" => order().map(|order| Value::Int(order as i64)),
             "Equal" => order().map(|order| order.is_eq().into()),
-            "Format" => one(method, arguments, |value| {
+            "Format" => single_argument(method, arguments, |value| {
                 value.as_str().map(ToOwned::to_owned).ok_or("string")
             })
             .map(|layout| time_format::format(self, &layout).into()),
-            "Sub" => one(method, arguments, time).map(|other| {
+            "Sub" => single_argument(method, arguments, as_time).map(|other| {
                 Value::Duration(Duration::saturating(
                     self.timestamp.as_nanosecond() - other.timestamp.as_nanosecond(),
                 ))
@@ -43,7 +45,7 @@ impl Time {
         let nanosecond = self.timestamp.as_nanosecond();
         let int = |number: i64| Some(Value::Int(number));
         let named = |type_name: &'static str, number: i64, name: &'static str| {
-            Some(Value::Named(Named {
+            Some(Value::Named(NamedInt {
                 type_name,
                 number,
                 name,
@@ -82,13 +84,13 @@ impl Time {
 
     fn add_date(self, arguments: &[Value]) -> Result<Value, String> {
         let [years, months, days] = arguments else {
-            return Err(argument_count("AddDate", 3, arguments.len()));
+            return Err(arity_error("AddDate", 3, arguments.len()));
         };
         let out_of_range = || format!("{self} plus {years}, {months}, {days} is out of range");
         let number = |value: &Value| {
             let number = value
                 .as_int()
-                .ok_or_else(|| wrong_type("AddDate", "int", value))?;
+                .ok_or_else(|| type_error("AddDate", "int", value))?;
             // Larger numbers are out of range anyway, and smaller ones cannot overflow the
             // arithmetic below.
             (number.abs_diff(0) < 10_000_000)
@@ -130,18 +132,19 @@ impl Duration {
             "String" => self.to_string().into(),
             "Round" => {
                 return Some(
-                    one(method, arguments, duration).map(|to| Value::Duration(self.round(to))),
+                    single_argument(method, arguments, as_duration)
+                        .map(|to| Value::Duration(self.round(to))),
                 );
             }
             "Truncate" => {
-                return Some(one(method, arguments, duration).map(|to| {
+                return Some(single_argument(method, arguments, as_duration).map(|to| {
                     let rest = if to.0 > 0 { self.0 % to.0 } else { 0 };
                     Value::Duration(Self(self.0 - rest))
                 }));
             }
             _ => return None,
         };
-        Some(none(method, arguments).map(|()| value))
+        Some(expect_no_arguments(method, arguments).map(|()| value))
     }
 }
 
@@ -150,27 +153,27 @@ fn floor(nanosecond: i128, unit: i64) -> i64 {
 }
 
 /// Checks that `method` has no arguments.
-fn none(method: &str, arguments: &[Value]) -> Result<(), String> {
+fn expect_no_arguments(method: &str, arguments: &[Value]) -> Result<(), String> {
     match arguments.len() {
         0 => Ok(()),
-        count => Err(argument_count(method, 0, count)),
+        count => Err(arity_error(method, 0, count)),
     }
 }
 
 /// Returns the only argument of `method`, converted by `read`, which returns the expected type as
 /// its error.
-fn one<T>(
+fn single_argument<T>(
     method: &str,
     arguments: &[Value],
     read: impl Fn(&Value) -> Result<T, &'static str>,
 ) -> Result<T, String> {
     let [argument] = arguments else {
-        return Err(argument_count(method, 1, arguments.len()));
+        return Err(arity_error(method, 1, arguments.len()));
     };
-    read(argument).map_err(|expected| wrong_type(method, expected, argument))
+    read(argument).map_err(|expected| type_error(method, expected, argument))
 }
 
-fn time(value: &Value) -> Result<Time, &'static str> {
+fn as_time(value: &Value) -> Result<Time, &'static str> {
     match value {
         Value::Time(time) => Ok(*time),
         _ => Err("time.Time"),
@@ -179,7 +182,7 @@ fn time(value: &Value) -> Result<Time, &'static str> {
 
 /// Converts a duration. A literal reaches a method as a plain integer, so integers are accepted as
 /// nanoseconds.
-fn duration(value: &Value) -> Result<Duration, &'static str> {
+fn as_duration(value: &Value) -> Result<Duration, &'static str> {
     match value {
         Value::Duration(duration) => Ok(*duration),
         Value::Int(nanoseconds) => Ok(Duration(*nanoseconds)),
@@ -187,11 +190,11 @@ fn duration(value: &Value) -> Result<Duration, &'static str> {
     }
 }
 
-fn argument_count(method: &str, want: usize, count: usize) -> String {
+fn arity_error(method: &str, want: usize, count: usize) -> String {
     format!("wrong number of args for {method}: want {want} got {count}")
 }
 
-fn wrong_type(method: &str, expected: &str, value: &Value) -> String {
+fn type_error(method: &str, expected: &str, value: &Value) -> String {
     format!(
         "wrong type for value of {method}; expected {expected}; got {}",
         value.type_name()

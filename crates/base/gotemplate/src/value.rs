@@ -40,7 +40,7 @@ pub enum Value {
     /// Go's `time.Duration`.
     Duration(Duration),
     /// An integer that prints as a name, such as Go's `time.Month`.
-    Named(Named),
+    Named(NamedInt),
 }
 
 /// A map with string keys, in bytewise key order, and the value for missing keys.
@@ -55,7 +55,7 @@ pub struct Map {
 
 /// An integer that prints as a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Named {
+pub struct NamedInt {
     /// Go's name of the type.
     pub type_name: &'static str,
     /// The number, for comparisons and `%d`.

@@ -10,7 +10,7 @@ use std::{
 };
 
 use catalog::Timestamp;
-use sys::{log::log_format::LogFormat, text::to_millis};
+use sys::{log::log_format::LogFormat, text::format_timestamp_millis};
 use tracing::{
     Event, Level, Metadata, Subscriber,
     field::{Field, Visit},
@@ -37,7 +37,7 @@ pub fn start_with(
     output: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
 ) {
     let lines = tracing_subscriber::fmt::layer()
-        .event_format(Lines {
+        .event_format(LineFormatter {
             json: format == LogFormat::Json,
         })
         .with_writer(output);
@@ -62,18 +62,18 @@ pub fn write_line(line: &str) {
 fn filter(level: Level) -> FilterFn<impl Fn(&Metadata<'_>) -> bool> {
     let is_logged = move |event: &Metadata<'_>| {
         *event.level() <= level
-            && (*event.level() <= Level::WARN || event.file().is_some_and(is_own))
+            && (*event.level() <= Level::WARN || event.file().is_some_and(is_workspace_file))
     };
     FilterFn::new(is_logged).with_max_level_hint(level)
 }
 
 /// Whether a source file belongs to a crate of this workspace: it is below the same directory as this crate.
-fn is_own(file: &str) -> bool {
+fn is_workspace_file(file: &str) -> bool {
     let crates = file!().strip_suffix("base/logging/src/lib.rs");
     crates.is_some_and(|crates| file.starts_with(crates))
 }
 
-struct Lines {
+struct LineFormatter {
     json: bool,
 }
 
@@ -97,7 +97,7 @@ impl Visit for Fields {
     }
 }
 
-impl<S, N> FormatEvent<S, N> for Lines
+impl<S, N> FormatEvent<S, N> for LineFormatter
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -128,9 +128,9 @@ where
 }
 
 /// Formats a logfmt line, with the time in milliseconds. Code that logs another timestamp should
-/// format it with [`to_millis`] too.
+/// format it with [`format_timestamp_millis`] too.
 fn text_line(time: &str, level: &str, fields: &Fields) -> String {
-    let time = to_millis(time);
+    let time = format_timestamp_millis(time);
     let mut line = format!("time=\"{time}\" level={level} msg={:?}", fields.message);
     for (name, value) in &fields.rest {
         let plain = |c: char| c.is_ascii_alphanumeric() || "-._/:@,+[]".contains(c);
@@ -177,10 +177,14 @@ mod tests {
 
     #[test]
     fn distinguishes_workspace_crates_from_libraries() {
-        assert!(is_own(file!()));
-        assert!(is_own("crates/future/src/lib.rs"));
-        assert!(!is_own("cargo/registry/src/index/h2-0.4.20/src/lib.rs"));
-        assert!(!is_own("/home/a/.cargo/registry/src/index/h2/src/lib.rs"));
+        assert!(is_workspace_file(file!()));
+        assert!(is_workspace_file("crates/future/src/lib.rs"));
+        assert!(!is_workspace_file(
+            "cargo/registry/src/index/h2-0.4.20/src/lib.rs"
+        ));
+        assert!(!is_workspace_file(
+            "/home/a/.cargo/registry/src/index/h2/src/lib.rs"
+        ));
     }
 
     #[test]

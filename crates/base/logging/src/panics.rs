@@ -24,7 +24,7 @@ pub(super) fn install_hook() {
         if thread::current().name() == Some("main") {
             // Print directly: the process would exit before a queued line is written.
             print(panic);
-        } else if take_turn(Instant::now()) {
+        } else if try_acquire_log_slot(Instant::now()) {
             log(panic, total);
         }
     }));
@@ -32,7 +32,7 @@ pub(super) fn install_hook() {
 
 /// Rate-limits panic logging: returns whether a line may be written now, and if so records the
 /// time.
-fn take_turn(now: Instant) -> bool {
+fn try_acquire_log_slot(now: Instant) -> bool {
     let mut logged_at = lock(&LOGGED_AT);
     let is_due = logged_at.is_none_or(|at| now >= at + LINE_INTERVAL);
     if is_due {

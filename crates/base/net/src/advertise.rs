@@ -8,11 +8,11 @@
 
 use std::{fmt, net::IpAddr};
 
-use super::interfaces::{Interface, Reach, reach};
+use super::interfaces::{Interface, Reachability, reachability};
 
 /// The rule that chose an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Rule {
+pub enum SelectionRule {
     /// `SIDECAR_ADVERTISE_IP`.
     Configured,
     /// `SIDECAR_GOSSIP_BIND_IP`.
@@ -27,7 +27,7 @@ pub enum Rule {
     Nothing,
 }
 
-impl fmt::Display for Rule {
+impl fmt::Display for SelectionRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Configured => "SIDECAR_ADVERTISE_IP",
@@ -42,11 +42,11 @@ impl fmt::Display for Rule {
 
 /// An advertised address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Advertised {
+pub struct AdvertisedAddress {
     /// The address.
     pub ip: IpAddr,
     /// The rule that chose it.
-    pub rule: Rule,
+    pub rule: SelectionRule,
 }
 
 /// A seed's address, and the source address of packets to it.
@@ -66,13 +66,13 @@ pub fn choose(
     seeds: &[SeedRoute],
     exclude: &[IpAddr],
     current: Option<IpAddr>,
-) -> Option<Advertised> {
+) -> Option<AdvertisedAddress> {
     let is_own = |ip: &IpAddr| interfaces.iter().any(|link| link.addresses.contains(ip));
     let fits = |ip: &IpAddr| !ip.is_loopback() && !ip.is_unspecified() && !exclude.contains(ip);
     let pick = |candidates: Vec<IpAddr>, rule| {
         let current = current.filter(|ip| candidates.contains(ip));
         let ip = current.or_else(|| candidates.first().copied())?;
-        Some(Advertised { ip, rule })
+        Some(AdvertisedAddress { ip, rule })
     };
     let named = seeds.iter().map(|route| route.seed);
     let named = named.filter(|ip| fits(ip) && is_own(ip)).collect();
@@ -80,27 +80,35 @@ pub fn choose(
     let routed = routed
         .filter_map(|route| route.source.filter(fits))
         .collect();
-    pick(named, Rule::Seed)
-        .or_else(|| pick(routed, Rule::Route))
-        .or_else(|| pick(by_interface(interfaces, fits), Rule::Interface))
+    pick(named, SelectionRule::Seed)
+        .or_else(|| pick(routed, SelectionRule::Route))
+        .or_else(|| {
+            pick(
+                best_interface_addresses(interfaces, fits),
+                SelectionRule::Interface,
+            )
+        })
 }
 
 /// Returns the equally ranked addresses from which [`choose`] takes the first when no seed is
 /// known. Only the operator knows which of their networks connects the hosts.
-pub fn equally_good(interfaces: &[Interface], exclude: &[IpAddr]) -> Vec<IpAddr> {
-    by_interface(interfaces, |ip| !ip.is_loopback() && !exclude.contains(ip))
+pub fn best_candidates(interfaces: &[Interface], exclude: &[IpAddr]) -> Vec<IpAddr> {
+    best_interface_addresses(interfaces, |ip| !ip.is_loopback() && !exclude.contains(ip))
 }
 
 /// Returns all interface addresses that share the best rank.
-fn by_interface(interfaces: &[Interface], fits: impl Fn(&IpAddr) -> bool) -> Vec<IpAddr> {
-    let mut ranked: Vec<((Reach, Family), IpAddr)> = Vec::new();
+fn best_interface_addresses(
+    interfaces: &[Interface],
+    fits: impl Fn(&IpAddr) -> bool,
+) -> Vec<IpAddr> {
+    let mut ranked: Vec<((Reachability, AddressClass), IpAddr)> = Vec::new();
     for interface in interfaces.iter().filter(|interface| interface.is_up) {
-        let reach = reach(interface, interfaces);
-        if reach == Reach::Inside {
+        let reach = reachability(interface, interfaces);
+        if reach == Reachability::HostOnly {
             continue;
         }
         for ip in interface.addresses.iter().copied().filter(&fits) {
-            ranked.extend(family(ip).map(|family| ((reach, family), ip)));
+            ranked.extend(address_class(ip).map(|family| ((reach, family), ip)));
         }
     }
     let best = ranked.iter().map(|(rank, _)| *rank).min();
@@ -110,18 +118,18 @@ fn by_interface(interfaces: &[Interface], fits: impl Fn(&IpAddr) -> bool) -> Vec
 
 /// Kinds of addresses, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Family {
+enum AddressClass {
     PrivateV4,
     PublicV4,
     V6,
 }
 
 /// Classifies an address for ranking; `None` for link-local addresses.
-fn family(ip: IpAddr) -> Option<Family> {
+fn address_class(ip: IpAddr) -> Option<AddressClass> {
     match ip {
-        IpAddr::V4(ip) if ip.is_private() => Some(Family::PrivateV4),
-        IpAddr::V4(ip) => (!ip.is_link_local()).then_some(Family::PublicV4),
-        IpAddr::V6(ip) => (!ip.is_unicast_link_local()).then_some(Family::V6),
+        IpAddr::V4(ip) if ip.is_private() => Some(AddressClass::PrivateV4),
+        IpAddr::V4(ip) => (!ip.is_link_local()).then_some(AddressClass::PublicV4),
+        IpAddr::V6(ip) => (!ip.is_unicast_link_local()).then_some(AddressClass::V6),
     }
 }
 
@@ -198,7 +206,7 @@ mod tests {
             interface(4, "eth1", "", &["192.168.56.11", "192.168.168.168"]),
         ];
         let exclude = ["192.168.168.168".parse().unwrap()];
-        let candidates = equally_good(&interfaces, &exclude).into_iter();
+        let candidates = best_candidates(&interfaces, &exclude).into_iter();
         let candidates: Vec<String> = candidates.map(|ip| ip.to_string()).collect();
         assert_eq!(candidates, ["10.0.2.15", "192.168.56.11"]);
     }

@@ -23,7 +23,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Adds the services' bind address to this host if possible. Returns the address that the data
 /// plane named `plane` should listen on, plus a problem if that is a fallback instead of `wanted`.
-pub fn for_plane(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem>) {
+pub fn prepare_for_plane(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem>) {
     let place = match ensure(wanted) {
         Err(problem) => return (loopback(wanted), Some(problem)),
         Ok(_) if wanted.is_unspecified() => "all addresses of this host".to_owned(),
@@ -39,7 +39,7 @@ pub fn for_plane(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem>) {
 }
 
 /// Adds `bind` to the loopback interface again whenever it disappears, as in a network restart, or reports that it is missing.
-/// Also reports `startup_problem`, from [`for_plane`]. Never returns.
+/// Also reports `startup_problem`, from [`prepare_for_plane`]. Never returns.
 ///
 /// Any address on loopback is restored, because an earlier agent may have added it. One that was ever seen on another
 /// interface is not: it may have moved to another host.
@@ -48,22 +48,29 @@ pub async fn maintain(bind: IpAddr, startup_problem: Option<Problem>) {
     let mut reporter = Reporter::default();
     loop {
         may_restore = may_restore && (is_on_loopback(bind) || !is_present(bind));
-        reporter.set(startup_problem.clone().or_else(|| check(bind, may_restore)));
+        reporter.set(
+            startup_problem
+                .clone()
+                .or_else(|| restore_if_missing(bind, may_restore)),
+        );
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
 /// One round of [`maintain`]. Returns a problem if the address is still missing afterwards.
-fn check(bind: IpAddr, may_restore: bool) -> Option<Problem> {
+fn restore_if_missing(bind: IpAddr, may_restore: bool) -> Option<Problem> {
     const REMOVED: &str = "it was removed, so services are unreachable";
     if is_present(bind) {
         return None;
     }
     if !may_restore {
-        return Some(missing(bind).because(REMOVED));
+        return Some(missing_address_problem(bind).because(REMOVED));
     }
     if let Err(reason) = add(bind) {
-        return Some(missing(bind).because(format!("{REMOVED}; adding it again failed: {reason}")));
+        return Some(
+            missing_address_problem(bind)
+                .because(format!("{REMOVED}; adding it again failed: {reason}")),
+        );
     }
     warn!("the bind address {bind} was removed from lo; added it again");
     None
@@ -109,14 +116,14 @@ pub fn ensure(wanted: IpAddr) -> Result<bool, Problem> {
     if is_present(wanted) {
         return Ok(false);
     }
-    add(wanted).map_err(|reason| not_added(wanted, &reason))?;
+    add(wanted).map_err(|reason| add_failed_problem(wanted, &reason))?;
     Ok(true)
 }
 
 /// Returns the problem of an address that could not be added.
-pub fn not_added(wanted: IpAddr, reason: &str) -> Problem {
+pub fn add_failed_problem(wanted: IpAddr, reason: &str) -> Problem {
     let used = loopback(wanted);
-    missing(wanted)
+    missing_address_problem(wanted)
         .because(format!(
             "it cannot be added, so services are at {used}: {reason}"
         ))
@@ -124,7 +131,7 @@ pub fn not_added(wanted: IpAddr, reason: &str) -> Problem {
 }
 
 /// Returns the problem of an address that no interface has.
-pub fn missing(wanted: IpAddr) -> Problem {
+pub fn missing_address_problem(wanted: IpAddr) -> Problem {
     Problem::failed(
         "bind-ip",
         format!("no interface has the bind address {wanted}"),
@@ -260,9 +267,12 @@ mod tests {
     fn removed_address_of_another_interface_is_only_reported() {
         let removed = "192.0.2.1".parse().unwrap();
         assert!(!is_on_loopback(removed));
-        assert_eq!(check(removed, false).unwrap().what, missing(removed).what);
+        assert_eq!(
+            restore_if_missing(removed, false).unwrap().what,
+            missing_address_problem(removed).what
+        );
         assert!(!is_present(removed));
-        assert_eq!(check(Ipv4Addr::LOCALHOST.into(), false), None);
+        assert_eq!(restore_if_missing(Ipv4Addr::LOCALHOST.into(), false), None);
     }
 
     #[test]

@@ -54,7 +54,7 @@ impl Certificate {
 
     /// Whether this is a CA that may issue server certificates, by OpenSSL's rules, which accept
     /// legacy forms.
-    pub(super) fn is_authority(&self) -> bool {
+    pub(super) fn is_ca(&self) -> bool {
         let fields = self.0.tbs_certificate();
         let usage = fields.get_extension::<KeyUsage>();
         let may_sign = usage.map(|extension| extension.map(|(_, usage)| usage.key_cert_sign()));
@@ -96,7 +96,7 @@ impl Certificate {
     ///
     /// # Errors
     /// If the certificate is expired or not yet valid at `now`.
-    pub(super) fn check_period(&self, now: UnixTime) -> Result<(), CertificateError> {
+    pub(super) fn check_validity(&self, now: UnixTime) -> Result<(), CertificateError> {
         let period = self.0.tbs_certificate().validity();
         if now.as_secs() < period.not_before.to_unix_duration().as_secs() {
             Err(CertificateError::NotValidYet)
@@ -158,13 +158,13 @@ impl Certificate {
         let mut algorithms = algorithms.iter();
         self.issuer() == issuer.subject()
             && algorithms.any(|algorithm| {
-                is(self.0.signature_algorithm(), algorithm.signature_alg_id())
-                    && issuer.has_signed(*algorithm, &content, signature)
+                is_same_algorithm(self.0.signature_algorithm(), algorithm.signature_alg_id())
+                    && issuer.verifies_signature(*algorithm, &content, signature)
             })
     }
 
     /// Whether `signature` over `message` verifies with this certificate's public key.
-    pub(super) fn has_signed(
+    pub(super) fn verifies_signature(
         &self,
         algorithm: &dyn SignatureVerificationAlgorithm,
         message: &[u8],
@@ -172,13 +172,13 @@ impl Certificate {
     ) -> bool {
         let key = self.0.tbs_certificate().subject_public_key_info();
         let bits = key.subject_public_key.as_bytes();
-        is(&key.algorithm, algorithm.public_key_alg_id())
+        is_same_algorithm(&key.algorithm, algorithm.public_key_alg_id())
             && bits.is_some_and(|bits| algorithm.verify_signature(bits, message, signature).is_ok())
     }
 }
 
 /// Whether `algorithm` equals `id`, which rustls encodes without the DER sequence header.
-fn is(algorithm: &AlgorithmIdentifierOwned, id: AlgorithmIdentifier) -> bool {
+fn is_same_algorithm(algorithm: &AlgorithmIdentifierOwned, id: AlgorithmIdentifier) -> bool {
     let der = algorithm.to_der();
     der.is_ok_and(|der| AnyRef::from_der(&der).is_ok_and(|parsed| parsed.value() == id.as_ref()))
 }
@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn authorities_are_marked_or_self_signed_with_version_1() {
-        let is_authority = |name| Certificate::parse(&vector(name)).unwrap().is_authority();
+        let is_authority = |name| Certificate::parse(&vector(name)).unwrap().is_ca();
         assert!(is_authority("authority") && is_authority("v1"));
         // "wildcard" is a version 3 certificate without the CA flag.
         assert!(!is_authority("v1-issued") && !is_authority("wildcard"));

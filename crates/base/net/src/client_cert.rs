@@ -60,10 +60,10 @@ fn require_matching_key(certified: &CertifiedKey) -> Result<(), ClientCertError>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::trusted_certs::{ValidNames, client_config, tests::vector};
+    use crate::trusted_certs::{NameCheck, client_config, tests::vector};
 
     fn config(certificate: CertificateDer<'static>, key: &str) -> Result<bool, ClientCertError> {
-        let builder = client_config(vec![vector("root")], ValidNames::Alternative).unwrap();
+        let builder = client_config(vec![vector("root")], NameCheck::Alternative).unwrap();
         let key = PrivateKeyDer::try_from(vector(key).to_vec()).unwrap();
         let config = authenticate(builder, vec![certificate], key)?;
         Ok(config.client_auth_cert_resolver.has_certs())

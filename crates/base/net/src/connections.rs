@@ -13,7 +13,7 @@ use std::net::{IpAddr, SocketAddr};
 pub use crate::linux::sock_diag::control_group_of;
 
 #[cfg(target_os = "linux")]
-pub use self::tables::of_process;
+pub use self::tables::ports_of_process;
 
 /// Always returns `None`: only Linux has cgroups.
 #[cfg(not(target_os = "linux"))]
@@ -38,12 +38,12 @@ pub struct InstancePort {
 
 /// Lists the open connections of a fixed set of ports; meant to be polled repeatedly.
 #[derive(Debug)]
-pub struct Observer(
-    #[cfg(target_os = "linux")] Vec<Option<tables::Filter>>,
+pub struct ConnectionObserver(
+    #[cfg(target_os = "linux")] Vec<Option<tables::SocketFilter>>,
     #[cfg(not(target_os = "linux"))] usize,
 );
 
-impl Observer {
+impl ConnectionObserver {
     /// Finds the socket table to read for each port. Blocks, as it scans all processes.
     pub fn new(ports: &[InstancePort]) -> Self {
         #[cfg(target_os = "linux")]

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use catalog::Namespace;
+use catalog::NetworkNamespace;
 use rustls::{
     ClientConfig,
     pki_types::{CertificateDer, ServerName},
@@ -29,9 +29,9 @@ use super::{
     half_open,
     namespace::tcp_socket,
     resolver::{ResolveError, Resolver},
-    trusted_certs::{self, ValidNames},
+    trusted_certs::{self, NameCheck},
 };
-use sys::{process::descriptors::is_shortage, text::cut_to_millis};
+use sys::{process::descriptors::is_exhaustion, text::truncate_to_millis};
 
 /// Opens connections. Cheap to clone; clones share the loaded root certificates.
 #[derive(Debug, Clone)]
@@ -39,12 +39,12 @@ pub struct Dialer {
     resolver: Resolver,
     /// TLS client configuration, loaded on first use and shared by all application protocols.
     tls: Arc<OnceCell<ClientConfig>>,
-    entrances: Option<Entrances>,
+    namespace_lookup: Option<Entrances>,
 }
 
 /// Looks up the network namespace for an address that is reachable only from inside that namespace.
 #[derive(Clone)]
-struct Entrances(Arc<dyn Fn(IpAddr) -> Option<Namespace> + Send + Sync>);
+struct Entrances(Arc<dyn Fn(IpAddr) -> Option<NetworkNamespace> + Send + Sync>);
 
 impl fmt::Debug for Entrances {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -54,7 +54,7 @@ impl fmt::Debug for Entrances {
 
 /// Application protocol of an encrypted connection, offered to the server by ALPN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Protocol {
+pub enum AlpnProtocol {
     /// HTTP/1.1.
     Http1,
     /// HTTP/2.
@@ -95,13 +95,13 @@ pub enum DialError {
     },
     /// Timeout.
     #[error(transparent)]
-    Late(#[from] Late),
+    Timeout(#[from] TimedOut),
 }
 
 /// The deadline passed before the operation finished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("no answer within {:?}: still {doing}", cut_to_millis(*.limit))]
-pub struct Late {
+#[error("no answer within {:?}: still {doing}", truncate_to_millis(*.limit))]
+pub struct TimedOut {
     /// The timeout.
     pub limit: Duration,
     /// The operation that was in progress.
@@ -133,14 +133,14 @@ impl Deadline {
         self,
         doing: &'static str,
         future: impl Future<Output = T>,
-    ) -> Result<T, Late> {
+    ) -> Result<T, TimedOut> {
         timeout_at(self.at, future)
             .await
-            .map_err(|_| self.missed(doing))
+            .map_err(|_| self.timeout_error(doing))
     }
 
-    fn missed(self, doing: &'static str) -> Late {
-        Late {
+    fn timeout_error(self, doing: &'static str) -> TimedOut {
+        TimedOut {
             limit: self.limit,
             doing,
         }
@@ -248,17 +248,17 @@ async fn connect_any<T, F: Future<Output = io::Result<T>>>(
     connect: impl Fn(SocketAddr) -> F,
 ) -> Result<T, DialError> {
     // The resolver never returns an empty list. If it did, this would report a timeout.
-    let mut failure = deadline.missed("resolving its host").into();
+    let mut failure = deadline.timeout_error("resolving its host").into();
     for (tried, &address) in addresses.iter().enumerate() {
         let left = deadline.at.saturating_duration_since(Instant::now());
         let share = left / u32::try_from(addresses.len() - tried).unwrap_or(u32::MAX);
         failure = match timeout(share, connect(address)).await {
             Ok(Ok(stream)) => return Ok(stream),
-            Ok(Err(cause)) if is_shortage(&cause) => {
+            Ok(Err(cause)) if is_exhaustion(&cause) => {
                 return Err(DialError::Connect { address, cause });
             }
             Ok(Err(cause)) => DialError::Connect { address, cause },
-            Err(_) => deadline.missed("connecting").into(),
+            Err(_) => deadline.timeout_error("connecting").into(),
         };
     }
     Err(failure)
@@ -271,30 +271,33 @@ impl Dialer {
         Self {
             resolver,
             tls: Arc::default(),
-            entrances: None,
+            namespace_lookup: None,
         }
     }
 
     /// Makes the dialer connect from inside the network namespace that `find` returns for an
     /// address, if any.
     #[must_use]
-    pub fn entering(
+    pub fn with_namespaces(
         self,
-        find: impl Fn(IpAddr) -> Option<Namespace> + Send + Sync + 'static,
+        find: impl Fn(IpAddr) -> Option<NetworkNamespace> + Send + Sync + 'static,
     ) -> Self {
         let entrances = Some(Entrances(Arc::new(find)));
-        Self { entrances, ..self }
+        Self {
+            namespace_lookup: entrances,
+            ..self
+        }
     }
 
     /// Like [`Dialer::new`], but trusts these certificates instead of the system's.
     ///
     /// # Errors
     /// If none of them is valid, or TLS cannot be set up.
-    pub fn trusting(
+    pub fn with_root_certificates(
         resolver: Resolver,
         certificates: Vec<CertificateDer<'static>>,
     ) -> Result<Self, String> {
-        Self::with_trust(resolver, certificates, ValidNames::AlternativeOrCommon)
+        Self::with_trust(resolver, certificates, NameCheck::AlternativeOrCommon)
     }
 
     /// Like [`Dialer::new`], but accepts only a server with exactly this certificate, regardless of
@@ -306,13 +309,13 @@ impl Dialer {
         resolver: Resolver,
         certificate: CertificateDer<'static>,
     ) -> Result<Self, String> {
-        Self::with_trust(resolver, vec![certificate], ValidNames::Pinned)
+        Self::with_trust(resolver, vec![certificate], NameCheck::Pinned)
     }
 
     fn with_trust(
         resolver: Resolver,
         certificates: Vec<CertificateDer<'static>>,
-        names: ValidNames,
+        names: NameCheck,
     ) -> Result<Self, String> {
         let config = trusted_certs::client_config(certificates, names)?.with_no_client_auth();
         let tls = Arc::new(OnceCell::new_with(Some(config)));
@@ -331,9 +334,9 @@ impl Dialer {
         address: &Address,
         deadline: Deadline,
     ) -> Result<TcpStream, DialError> {
-        let endpoints = self.endpoints(address, deadline).await?;
+        let endpoints = self.resolve(address, deadline).await?;
         let connect = |address| async move {
-            let (socket, address) = tcp_socket(address, self.entrance(address))?;
+            let (socket, address) = tcp_socket(address, self.namespace_for(address))?;
             socket.connect(address).await
         };
         connect_any(&endpoints, deadline, connect).await
@@ -344,24 +347,24 @@ impl Dialer {
     ///
     /// # Errors
     /// As [`Dialer::connect`].
-    pub async fn test(
+    pub async fn probe(
         &self,
         address: &Address,
         deadline: Deadline,
     ) -> Result<SocketAddr, DialError> {
-        let endpoints = self.endpoints(address, deadline).await?;
+        let endpoints = self.resolve(address, deadline).await?;
         let test = |address| async move {
-            let tested = half_open::test_behind(address, self.entrance(address)).await;
+            let tested = half_open::probe_in_namespace(address, self.namespace_for(address)).await;
             tested.map(|()| address)
         };
         connect_any(&endpoints, deadline, test).await
     }
 
-    fn entrance(&self, address: SocketAddr) -> Option<Namespace> {
-        self.entrances.as_ref()?.0(address.ip())
+    fn namespace_for(&self, address: SocketAddr) -> Option<NetworkNamespace> {
+        self.namespace_lookup.as_ref()?.0(address.ip())
     }
 
-    async fn endpoints(
+    async fn resolve(
         &self,
         address: &Address,
         deadline: Deadline,
@@ -377,11 +380,11 @@ impl Dialer {
     /// # Errors
     /// When there are no root certificates, the server's certificate is invalid, or the handshake
     /// fails.
-    pub async fn encrypt(
+    pub async fn start_tls(
         &self,
         stream: TcpStream,
         host: &str,
-        protocol: Protocol,
+        protocol: AlpnProtocol,
         deadline: Deadline,
     ) -> Result<impl AsyncRead + AsyncWrite + Send + Unpin + use<>, DialError> {
         let host = connect_host(host);
@@ -398,8 +401,8 @@ impl Dialer {
             cause,
         })?;
         config.alpn_protocols = vec![match protocol {
-            Protocol::Http1 => b"http/1.1".to_vec(),
-            Protocol::Http2 => b"h2".to_vec(),
+            AlpnProtocol::Http1 => b"http/1.1".to_vec(),
+            AlpnProtocol::Http2 => b"h2".to_vec(),
         }];
         let handshake = TlsConnector::from(Arc::new(config)).connect(name, stream);
         deadline
@@ -410,9 +413,8 @@ impl Dialer {
 
     async fn tls(&self) -> io::Result<ClientConfig> {
         let load = || async {
-            let certificates = sys::task::blocking(trusted_certs::system).await?;
-            let config =
-                trusted_certs::client_config(certificates, ValidNames::AlternativeOrCommon);
+            let certificates = sys::task::blocking(trusted_certs::load_system_roots).await?;
+            let config = trusted_certs::client_config(certificates, NameCheck::AlternativeOrCommon);
             Ok(config.map_err(io::Error::other)?.with_no_client_auth())
         };
         self.tls.get_or_try_init(load).await.cloned()
@@ -424,7 +426,7 @@ mod tests {
     use rustix::io::Errno;
 
     use super::*;
-    use sys::process::descriptors::is_caused_by_shortage;
+    use sys::process::descriptors::is_caused_by_exhaustion;
 
     #[tokio::test]
     async fn shortage_is_reported_although_another_address_refuses() {
@@ -439,7 +441,7 @@ mod tests {
         let error = connect_any(&addresses, deadline, connect)
             .await
             .unwrap_err();
-        assert!(is_caused_by_shortage(&error), "{error}");
+        assert!(is_caused_by_exhaustion(&error), "{error}");
     }
 
     #[test]

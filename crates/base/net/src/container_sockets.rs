@@ -14,7 +14,7 @@ use std::{
 
 use crate::{
     port_owner::{PROCESSES_MAX, processes_in},
-    socket_table::{LISTEN, Socket, UNCONNECTED},
+    socket_table::{LISTEN, SocketEntry, UNCONNECTED},
 };
 
 /// Where the host's `/proc` is mounted when the agent runs in a container.
@@ -24,10 +24,11 @@ const LINES_MAX: usize = 4096;
 /// Buffer size for a counters file. The largest has about 1,500 bytes.
 const COUNTERS_BYTES_MAX: usize = 4096;
 
-static ROOT: LazyLock<&str> = LazyLock::new(|| match Path::new(HOST_PROC).join("self").exists() {
-    true => HOST_PROC,
-    false => "/proc",
-});
+static PROC_ROOT: LazyLock<&str> =
+    LazyLock::new(|| match Path::new(HOST_PROC).join("self").exists() {
+        true => HOST_PROC,
+        false => "/proc",
+    });
 
 /// The PID of a process in a container. It may belong to another PID namespace than the agent's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,8 +64,9 @@ pub fn find_process(root: &str, id: &str, likely: Option<u32>) -> Option<u32> {
 
 /// Returns the arguments of each process of the host that runs the program with this name.
 pub fn command_lines(program: &str) -> Vec<Vec<String>> {
-    let read = |process: u32, file| fs::read_to_string(format!("{}/{process}/{file}", *ROOT)).ok();
-    processes_in(Path::new(*ROOT))
+    let read =
+        |process: u32, file| fs::read_to_string(format!("{}/{process}/{file}", *PROC_ROOT)).ok();
+    processes_in(Path::new(*PROC_ROOT))
         .take(PROCESSES_MAX)
         .filter(|process| read(*process, "comm").is_some_and(|name| name.trim_end() == program))
         .filter_map(|process| {
@@ -88,7 +90,7 @@ fn is_in_container(root: &str, process: u32, id: &str) -> bool {
 impl ContainerProcess {
     /// See [`find_process`].
     pub fn find(id: &str, likely: Option<Self>) -> Option<Self> {
-        find_process(&ROOT, id, likely.map(|likely| likely.0)).map(Self)
+        find_process(&PROC_ROOT, id, likely.map(|likely| likely.0)).map(Self)
     }
 
     /// Reads the socket counters of the process's network namespace; `None` if it has exited.
@@ -109,7 +111,7 @@ impl ContainerProcess {
             (&mut sockets.udp, "udp", UNCONNECTED, "UDP6:"),
         ] {
             addresses.extend(self.table(table, state).ok()?);
-            if in_use(&ipv6, ipv6_title) > 0 {
+            if sockets_in_use(&ipv6, ipv6_title) > 0 {
                 addresses.extend(self.table(&format!("{table}6"), state).ok()?);
             }
             addresses.sort_unstable();
@@ -117,11 +119,11 @@ impl ContainerProcess {
         }
         // Check this last: if the PID is still in the container, the tables above came from its
         // namespace.
-        is_in_container(&ROOT, self.0, id).then_some(sockets)
+        is_in_container(&PROC_ROOT, self.0, id).then_some(sockets)
     }
 
     fn open(self, name: &str) -> io::Result<File> {
-        File::open(format!("{}/{}/net/{name}", *ROOT, self.0))
+        File::open(format!("{}/{}/net/{name}", *PROC_ROOT, self.0))
     }
 
     /// Reads a counters file, which the kernel returns in a single read.
@@ -139,7 +141,8 @@ impl ContainerProcess {
             .skip(1)
             .take(LINES_MAX)
         {
-            if let Some(socket) = Socket::parse(&line?).filter(|socket| socket.state == state) {
+            if let Some(socket) = SocketEntry::parse(&line?).filter(|socket| socket.state == state)
+            {
                 addresses.push(socket.local);
             } else if state == LISTEN {
                 // The kernel lists all listeners before any connection.
@@ -153,21 +156,21 @@ impl ContainerProcess {
 impl SocketCounts {
     fn parse(ipv4: &str, ipv6: &str, snmp: &str) -> Self {
         // `CurrEstab` is the ninth value of RFC 1213, and counts both families.
-        let established = value(snmp, "Tcp:", 9);
+        let established = counter_value(snmp, "Tcp:", 9);
         Self {
-            tcp: in_use(ipv4, "TCP:") + in_use(ipv6, "TCP6:") - established,
-            udp: in_use(ipv4, "UDP:") + in_use(ipv6, "UDP6:"),
+            tcp: sockets_in_use(ipv4, "TCP:") + sockets_in_use(ipv6, "TCP6:") - established,
+            udp: sockets_in_use(ipv4, "UDP:") + sockets_in_use(ipv6, "UDP6:"),
         }
     }
 }
 
 /// Reads a line such as `TCP: inuse 3`.
-fn in_use(counters: &str, title: &str) -> i64 {
-    value(counters, title, 2)
+fn sockets_in_use(counters: &str, title: &str) -> i64 {
+    counter_value(counters, title, 2)
 }
 
 /// Returns the number in `column` of the last line that starts with `title`; 0 if there is none.
-fn value(counters: &str, title: &str, column: usize) -> i64 {
+fn counter_value(counters: &str, title: &str, column: usize) -> i64 {
     let line = counters.lines().rfind(|line| line.starts_with(title));
     line.and_then(|line| line.split(' ').nth(column)?.parse().ok())
         .unwrap_or(0)

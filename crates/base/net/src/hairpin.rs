@@ -13,13 +13,13 @@ use catalog::Protocol;
 use crate::linux::sock_diag::{has_datagram_socket, has_request};
 use crate::{
     half_open,
-    interfaces::{Reach, interfaces, reach, source_towards},
+    interfaces::{Reachability, interfaces, reachability, source_towards},
 };
 
 /// Returns whether a program listens at an address of this host.
-pub async fn listens(protocol: Protocol, address: SocketAddr) -> bool {
+pub async fn is_listening(protocol: Protocol, address: SocketAddr) -> bool {
     match protocol {
-        Protocol::Tcp => half_open::test(address).await.is_ok(),
+        Protocol::Tcp => half_open::probe(address).await.is_ok(),
         Protocol::Udp => has_datagram_socket(address),
     }
 }
@@ -30,7 +30,7 @@ pub async fn listens(protocol: Protocol, address: SocketAddr) -> bool {
 ///
 /// # Errors
 /// If `connect` fails.
-pub async fn returns(public: SocketAddr) -> io::Result<bool> {
+pub async fn is_hairpinned(public: SocketAddr) -> io::Result<bool> {
     let stream = half_open::connect(public, None).await?;
     Ok(has_request(stream.local_addr()?.port(), public.port()))
 }
@@ -39,7 +39,9 @@ pub async fn returns(public: SocketAddr) -> io::Result<bool> {
 /// agent that is itself attached to that bridge.
 pub fn is_on_own_bridge(container: IpAddr) -> bool {
     let all = interfaces();
-    let mut bridges = all.iter().filter(|one| reach(one, &all) == Reach::Inside);
+    let mut bridges = all
+        .iter()
+        .filter(|one| reachability(one, &all) == Reachability::HostOnly);
     source_towards(container)
         .is_some_and(|source| bridges.any(|bridge| bridge.addresses.contains(&source)))
 }

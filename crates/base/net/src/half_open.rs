@@ -9,7 +9,7 @@
 
 use std::{io, net::SocketAddr, time::Duration};
 
-use catalog::Namespace;
+use catalog::NetworkNamespace;
 
 use tokio::{net::TcpStream, task::JoinSet, time::timeout};
 
@@ -19,22 +19,25 @@ use crate::namespace::tcp_socket;
 ///
 /// # Errors
 /// If `connect` fails.
-pub async fn test(address: SocketAddr) -> io::Result<()> {
-    test_behind(address, None).await
+pub async fn probe(address: SocketAddr) -> io::Result<()> {
+    probe_in_namespace(address, None).await
 }
 
-/// Like [`test()`], but connects from inside the network namespace `entrance`, if given.
+/// Like [`probe()`], but connects from inside the network namespace `entrance`, if given.
 ///
 /// # Errors
 /// If [`tcp_socket`] or `connect` fails.
-pub async fn test_behind(address: SocketAddr, entrance: Option<Namespace>) -> io::Result<()> {
+pub async fn probe_in_namespace(
+    address: SocketAddr,
+    entrance: Option<NetworkNamespace>,
+) -> io::Result<()> {
     connect(address, entrance).await.map(drop)
 }
 
 /// Opens a half-open connection, which the server application never sees if it is dropped at once.
 pub(crate) async fn connect(
     address: SocketAddr,
-    entrance: Option<Namespace>,
+    entrance: Option<NetworkNamespace>,
 ) -> io::Result<TcpStream> {
     let (socket, address) = tcp_socket(address, entrance)?;
     #[cfg(target_os = "linux")]
@@ -49,11 +52,11 @@ pub(crate) async fn connect(
 }
 
 /// Returns those of `addresses` at which a socket listens. All are tested at once, for at most `limit`.
-pub async fn test_all(addresses: &[SocketAddr], limit: Duration) -> Vec<SocketAddr> {
+pub async fn probe_all(addresses: &[SocketAddr], limit: Duration) -> Vec<SocketAddr> {
     let mut tests = JoinSet::new();
     for address in addresses.iter().copied() {
         tests.spawn(async move {
-            let tested = timeout(limit, test(address)).await;
+            let tested = timeout(limit, probe(address)).await;
             matches!(tested, Ok(Ok(()))).then_some(address)
         });
     }
@@ -74,7 +77,7 @@ mod tests {
             let listener = TcpListener::bind(any).await.unwrap();
             let address = listener.local_addr().unwrap();
             for _ in 0..100 {
-                test(address).await.unwrap();
+                probe(address).await.unwrap();
             }
             // Connections are accepted in order, so the first one must be this real client, not the
             // probe.
@@ -82,7 +85,7 @@ mod tests {
             let (_, peer) = listener.accept().await.unwrap();
             assert_eq!(peer, client.local_addr().unwrap());
             drop(listener);
-            let refused = test(address).await.unwrap_err();
+            let refused = probe(address).await.unwrap_err();
             assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
         }
     }

@@ -67,7 +67,7 @@ fn first_half(hash: &[u8]) -> [u8; 16] {
 }
 
 /// Returns the fingerprint of the peer's authenticated key; `None` until the handshake completes.
-pub fn peer_of(connection: &CommonState) -> Option<Fingerprint> {
+pub fn peer_fingerprint(connection: &CommonState) -> Option<Fingerprint> {
     Some(fingerprint_of(connection.peer_certificates()?.first()?))
 }
 
@@ -147,7 +147,7 @@ pub fn client_config(
         .with_protocol_versions(&[&TLS13])
         .map_err(io::Error::other)?
         .dangerous()
-        .with_custom_certificate_verifier(AnyKey::with_hints(Vec::new()))
+        .with_custom_certificate_verifier(AnyKeyVerifier::with_hints(Vec::new()))
         .with_client_cert_resolver(own);
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
     config.resumption = Resumption::disabled();
@@ -167,7 +167,7 @@ pub fn server_config(
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(io::Error::other)?
-        .with_client_cert_verifier(AnyKey::with_hints(hints))
+        .with_client_cert_verifier(AnyKeyVerifier::with_hints(hints))
         .with_cert_resolver(own);
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
     // Disable session resumption, so that each connection authenticates again.
@@ -177,12 +177,12 @@ pub fn server_config(
 
 /// Verifier that requires nothing but the peer's signature with the key that it presents.
 #[derive(Debug)]
-struct AnyKey {
+struct AnyKeyVerifier {
     provider: Arc<CryptoProvider>,
     hints: Vec<DistinguishedName>,
 }
 
-impl AnyKey {
+impl AnyKeyVerifier {
     fn with_hints(hints: Vec<DistinguishedName>) -> Arc<Self> {
         let provider = provider();
         Arc::new(Self { provider, hints })
@@ -222,7 +222,7 @@ macro_rules! verify_signatures {
     };
 }
 
-impl ServerCertVerifier for AnyKey {
+impl ServerCertVerifier for AnyKeyVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -237,7 +237,7 @@ impl ServerCertVerifier for AnyKey {
     verify_signatures!();
 }
 
-impl ClientCertVerifier for AnyKey {
+impl ClientCertVerifier for AnyKeyVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &self.hints
     }

@@ -34,9 +34,9 @@ use tokio::{
 use tokio_util::io::InspectReader;
 
 use self::target::HttpUrl;
-pub use self::target::{shown_reason, without_credentials};
+pub use self::target::{redact_reason, without_credentials};
 use super::{
-    connector::{Deadline, DialError, Dialer, Late, Protocol},
+    connector::{AlpnProtocol, Deadline, DialError, Dialer, TimedOut},
     http_connection::{Body, HttpConnection},
 };
 
@@ -70,7 +70,7 @@ pub fn url_address(url: &str) -> Option<crate::connector::Address> {
 }
 
 /// Value of the `User-Agent` header.
-pub const AGENT: &str = concat!("sidecar/", env!("CARGO_PKG_VERSION"));
+pub const USER_AGENT_VALUE: &str = concat!("sidecar/", env!("CARGO_PKG_VERSION"));
 
 /// Sends requests. Cheap to clone; clones share the loaded root certificates.
 #[derive(Debug, Clone)]
@@ -116,7 +116,7 @@ pub enum HttpError {
     Dial {
         /// The URL.
         url: String,
-        /// The connection error; never [`DialError::Late`].
+        /// The connection error; never [`DialError::Timeout`].
         #[source]
         cause: DialError,
     },
@@ -128,7 +128,7 @@ pub enum HttpError {
     },
     /// The connection broke, or the response is malformed.
     #[error("no HTTP answer from {url}: {reason}")]
-    Answer {
+    InvalidResponse {
         /// The URL.
         url: String,
         /// What went wrong.
@@ -156,18 +156,18 @@ pub enum HttpError {
     },
     /// Timeout.
     #[error("{url}: {late}")]
-    Late {
+    Timeout {
         /// The URL.
         url: String,
         /// The operation that was in progress.
         #[source]
-        late: Late,
+        late: TimedOut,
     },
 }
 
 /// A response with a body that is still arriving. Dropping it closes the connection.
 #[derive(Debug)]
-pub struct Answer {
+pub struct StreamingResponse {
     /// Status code, of any class.
     pub status: u16,
     /// Values of `Set-Cookie`, at most [`COOKIES_MAX`]; none where a redirect was followed.
@@ -176,39 +176,42 @@ pub struct Answer {
     body: Body,
 }
 
-impl Answer {
+impl StreamingResponse {
     /// Returns the next chunk of the body; `None` at its end.
     ///
     /// # Errors
     /// If the connection breaks.
     pub async fn next(&mut self) -> Result<Option<Bytes>, HttpError> {
-        self.body.next().await.map_err(|error| HttpError::Answer {
-            url: self.url.clone(),
-            reason: describe(&error),
-        })
+        self.body
+            .next()
+            .await
+            .map_err(|error| HttpError::InvalidResponse {
+                url: self.url.clone(),
+                reason: format_error_chain(&error),
+            })
     }
 
     /// Reads the whole body.
     ///
     /// # Errors
     /// If it is not complete by `deadline`, or is longer than `bytes_max`.
-    pub async fn document(self, bytes_max: usize, deadline: Deadline) -> Result<Bytes, HttpError> {
+    pub async fn read_body(self, bytes_max: usize, deadline: Deadline) -> Result<Bytes, HttpError> {
         let url = self.url;
-        let reading = self.body.whole(bytes_max, None);
+        let reading = self.body.read_to_end(bytes_max, None);
         let document = match deadline.within("reading the answer", reading).await {
             Ok(document) => document,
-            Err(late) => return Err(HttpError::Late { url, late }),
+            Err(late) => return Err(HttpError::Timeout { url, late }),
         };
-        document.map_err(|error| HttpError::Answer {
+        document.map_err(|error| HttpError::InvalidResponse {
             url,
-            reason: describe(&error),
+            reason: format_error_chain(&error),
         })
     }
 }
 
 /// Result of a single request in the redirect loop.
 enum ExchangeOutcome {
-    Done(Answer),
+    Done(StreamingResponse),
     /// A redirect; `keeps_body` if the content is to be sent again.
     Redirect {
         to: String,
@@ -269,7 +272,7 @@ impl HttpClient {
     ///
     /// # Errors
     /// When there is no HTTP response; any status is a response.
-    pub async fn open(&self, url: &str, limit: Duration) -> Result<Answer, HttpError> {
+    pub async fn open(&self, url: &str, limit: Duration) -> Result<StreamingResponse, HttpError> {
         let deadline = Deadline::after(limit);
         self.follow_redirects(url, RequestContent::default(), deadline)
             .await
@@ -279,7 +282,7 @@ impl HttpClient {
     ///
     /// # Errors
     /// When there is no response, when it is not complete in time, or when it is longer than `bytes_max`.
-    pub async fn get_document(
+    pub async fn get_body(
         &self,
         url: &str,
         bytes_max: usize,
@@ -290,7 +293,7 @@ impl HttpClient {
             .follow_redirects(url, RequestContent::default(), deadline)
             .await?;
         let status = response.status;
-        Ok((status, response.document(bytes_max, deadline).await?))
+        Ok((status, response.read_body(bytes_max, deadline).await?))
     }
 
     /// Requests `url` with these headers, or with `command` sends a POST without a body. Returns once the
@@ -299,14 +302,14 @@ impl HttpClient {
     ///
     /// # Errors
     /// When there is no HTTP response, or a redirect; any other status is a response.
-    pub async fn open_directly(
+    pub async fn open_without_redirects(
         &self,
         url: &str,
         command: bool,
         json: Option<String>,
         headers: HeaderMap,
         deadline: Deadline,
-    ) -> Result<Answer, HttpError> {
+    ) -> Result<StreamingResponse, HttpError> {
         let target = HttpUrl::parse(url)?;
         let content = RequestContent {
             command,
@@ -316,7 +319,7 @@ impl HttpClient {
         };
         match self.exchange(&target, &content, deadline).await? {
             ExchangeOutcome::Done(response) => Ok(response),
-            ExchangeOutcome::Redirect { to, .. } => Err(HttpError::Answer {
+            ExchangeOutcome::Redirect { to, .. } => Err(HttpError::InvalidResponse {
                 url: target.to_string(),
                 reason: format!("it redirects to {:?}", without_credentials(&to)),
             }),
@@ -345,10 +348,10 @@ impl HttpClient {
         url: &str,
         content: RequestContent,
         deadline: Deadline,
-    ) -> Result<Answer, HttpError> {
+    ) -> Result<StreamingResponse, HttpError> {
         let has_headers = !content.headers.is_empty();
         let mut is_redirected = false;
-        let response = self.send_until_answered(url, content, deadline, &mut is_redirected);
+        let response = self.redirect_loop(url, content, deadline, &mut is_redirected);
         response
             .await
             .map_err(|error| match is_redirected && has_headers {
@@ -360,13 +363,13 @@ impl HttpClient {
             })
     }
 
-    async fn send_until_answered(
+    async fn redirect_loop(
         &self,
         url: &str,
         mut content: RequestContent,
         deadline: Deadline,
         is_redirected: &mut bool,
-    ) -> Result<Answer, HttpError> {
+    ) -> Result<StreamingResponse, HttpError> {
         let mut target = HttpUrl::parse(url)?;
         for _ in 0..=REDIRECTS_MAX {
             match self.exchange(&target, &content, deadline).await? {
@@ -374,7 +377,7 @@ impl HttpClient {
                 ExchangeOutcome::Redirect { to, keeps_body } => {
                     *is_redirected = true;
                     let next = target.join(&to)?;
-                    if !next.is_same_server(&target) {
+                    if !next.is_same_origin(&target) {
                         content.headers.clear();
                     }
                     target = next;
@@ -405,7 +408,7 @@ impl HttpClient {
             }
             let stream = self
                 .dialer
-                .encrypt(stream, &target.address.host, Protocol::Http1, deadline)
+                .start_tls(stream, &target.address.host, AlpnProtocol::Http1, deadline)
                 .await
                 .map_err(fail)?;
             send_request(stream, target, content, deadline).await
@@ -417,7 +420,7 @@ impl HttpClient {
 fn dial_error(target: &HttpUrl, error: DialError) -> HttpError {
     let url = target.to_string();
     match error {
-        DialError::Late(late) => HttpError::Late { url, late },
+        DialError::Timeout(late) => HttpError::Timeout { url, late },
         cause => HttpError::Dial { url, cause },
     }
 }
@@ -445,13 +448,13 @@ where
         let url = target.to_string();
         match is_http.get() {
             Some(false) => HttpError::OtherProtocol { url },
-            _ => HttpError::Answer {
+            _ => HttpError::InvalidResponse {
                 url,
-                reason: describe(&error),
+                reason: format_error_chain(&error),
             },
         }
     };
-    let request = request(target, content)?;
+    let request = build_request(target, content)?;
     let mut settings = http1::Builder::new();
     settings.max_buf_size(HEAD_BYTES_MAX);
     settings.max_headers(HEAD_FIELDS_MAX);
@@ -462,7 +465,7 @@ where
         .await
         .map_err(|late| dial_error(target, late.into()))?
         .map_err(fail)?;
-    if let Some(to) = redirect(&head) {
+    if let Some(to) = redirect_location(&head) {
         let keeps_body = matches!(
             head.status,
             StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT
@@ -473,7 +476,7 @@ where
     let cookies = head.headers.get_all(SET_COOKIE).iter();
     let cookies = cookies.filter_map(|cookie| cookie.to_str().ok().map(str::to_owned));
     let cookies = cookies.take(COOKIES_MAX).collect();
-    Ok(ExchangeOutcome::Done(Answer {
+    Ok(ExchangeOutcome::Done(StreamingResponse {
         status,
         cookies,
         url: target.to_string(),
@@ -487,7 +490,10 @@ fn may_begin_response(bytes: &[u8]) -> bool {
     pairs.all(|(byte, expected)| byte == expected)
 }
 
-fn request(target: &HttpUrl, content: &RequestContent) -> Result<Request<Full<Bytes>>, HttpError> {
+fn build_request(
+    target: &HttpUrl,
+    content: &RequestContent,
+) -> Result<Request<Full<Bytes>>, HttpError> {
     let path = target.path.as_str();
     let mut request = match content.json {
         Some(_) => Request::post(path).header(CONTENT_TYPE, "application/json"),
@@ -496,7 +502,7 @@ fn request(target: &HttpUrl, content: &RequestContent) -> Result<Request<Full<By
     };
     request = request
         .header(HOST, &target.authority)
-        .header(USER_AGENT, AGENT)
+        .header(USER_AGENT, USER_AGENT_VALUE)
         .header(CONNECTION, "close");
     if let Some(credentials) = target.credentials() {
         request = request.header(AUTHORIZATION, credentials);
@@ -514,7 +520,7 @@ fn request(target: &HttpUrl, content: &RequestContent) -> Result<Request<Full<By
 }
 
 /// Target of a redirect. A redirect without a location is an ordinary response.
-fn redirect(head: &Parts) -> Option<String> {
+fn redirect_location(head: &Parts) -> Option<String> {
     let moved = matches!(
         head.status,
         StatusCode::MOVED_PERMANENTLY
@@ -546,7 +552,7 @@ async fn body_start(mut body: Body, body_deadline: Instant) -> Bytes {
 }
 
 /// Formats an error with its chain of causes, since hyper's own message names only the phase.
-pub fn describe(error: &dyn std::error::Error) -> String {
+pub fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {

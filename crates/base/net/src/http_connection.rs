@@ -51,7 +51,7 @@ pub enum BodyError {
     TooLong(usize),
     /// No data arrived within the idle timeout.
     #[error("nothing for {0:?}")]
-    Silent(Duration),
+    IdleTimeout(Duration),
 }
 
 impl HttpConnection {
@@ -134,7 +134,7 @@ impl Body {
     ///
     /// # Errors
     /// When the connection breaks, the body is larger than `bytes_max`, or no piece arrives for as long as `silence_max`.
-    pub async fn whole(
+    pub async fn read_to_end(
         mut self,
         bytes_max: usize,
         silence_max: Option<Duration>,
@@ -145,7 +145,7 @@ impl Body {
                 None => self.next().await,
                 Some(limit) => {
                     let piece = timeout(limit, self.next()).await;
-                    piece.map_err(|_| BodyError::Silent(limit))?
+                    piece.map_err(|_| BodyError::IdleTimeout(limit))?
                 }
             };
             let Some(piece) = piece? else { break };

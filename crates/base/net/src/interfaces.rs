@@ -19,41 +19,44 @@ pub fn bridge_port(_: IpAddr) -> Option<catalog::BridgePort> {
 
 /// Likelihood that other hosts reach the addresses of an interface, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reach {
+pub enum Reachability {
     /// A physical network card, or a virtual one that replaces it.
     Network,
     /// An overlay, a dummy or the loopback interface: mostly addresses of pods or of a cluster's services.
     Overlay,
     /// A host-internal bridge for containers or virtual machines, with the same address on every
     /// host.
-    Inside,
+    HostOnly,
 }
 
 /// Kinds of interfaces that carry the networks of containers on top of the host's.
-const OVERLAYS: [&str; 8] = [
+const OVERLAY_KINDS: [&str; 8] = [
     "dummy", "geneve", "gre", "gretap", "ip6tnl", "ipip", "sit", "vxlan",
 ];
 /// Kinds of bridge ports that are uplinks to the host's own network. The empty kind is a physical
 /// network card.
-const UPLINKS: [&str; 4] = ["", "bond", "team", "vlan"];
+const UPLINK_KINDS: [&str; 4] = ["", "bond", "team", "vlan"];
 /// Name prefixes of the host-only interfaces of VirtualBox and VMware, which report no kind.
-const HOST_ONLY: [&str; 2] = ["vboxnet", "vmnet"];
+const HOST_ONLY_PREFIXES: [&str; 2] = ["vboxnet", "vmnet"];
 /// Kinds of the pairs of interfaces that join two network namespaces.
-const PAIRS: [&str; 2] = ["netkit", "veth"];
+const VETH_KINDS: [&str; 2] = ["netkit", "veth"];
 
 /// Likelihood that other hosts reach the addresses of `interface`, one of `all`.
 ///
 /// A bridge with a network card, a bond or a VLAN as port (`br0`, `vmbr0`) is the host's own interface.
-pub fn reach(interface: &Interface, all: &[Interface]) -> Reach {
-    let has_uplink = || ports(interface, all).any(|port| UPLINKS.contains(&port.kind.as_str()));
+pub fn reachability(interface: &Interface, all: &[Interface]) -> Reachability {
+    let has_uplink =
+        || ports(interface, all).any(|port| UPLINK_KINDS.contains(&port.kind.as_str()));
     let name = &interface.name;
-    let is_host_only = HOST_ONLY.iter().any(|prefix| name.starts_with(prefix));
+    let is_host_only = HOST_ONLY_PREFIXES
+        .iter()
+        .any(|prefix| name.starts_with(prefix));
     if is_host_only || (interface.kind == "bridge" && !has_uplink()) {
-        Reach::Inside
-    } else if interface.is_loopback || OVERLAYS.contains(&interface.kind.as_str()) {
-        Reach::Overlay
+        Reachability::HostOnly
+    } else if interface.is_loopback || OVERLAY_KINDS.contains(&interface.kind.as_str()) {
+        Reachability::Overlay
     } else {
-        Reach::Network
+        Reachability::Network
     }
 }
 
@@ -64,7 +67,7 @@ pub fn reach(interface: &Interface, all: &[Interface]) -> Reach {
 /// pair (Calico, Cilium). If the host is itself a container, its uplinks are veth pairs too, but
 /// those have the host's address or a subnet.
 pub fn leads_to_containers(interface: &Interface, all: &[Interface], host: Option<IpAddr>) -> bool {
-    let is_pair = |interface: &Interface| PAIRS.contains(&interface.kind.as_str());
+    let is_pair = |interface: &Interface| VETH_KINDS.contains(&interface.kind.as_str());
     if host.is_some_and(|host| interface.addresses.contains(&host)) {
         false
     } else if interface.kind == "bridge" {
@@ -164,18 +167,18 @@ mod tests {
             interface(13, "vboxnet0", "", None),
         ];
         for (name, expected) in [
-            ("eno1", Reach::Network),
-            ("br0", Reach::Network),
-            ("docker0", Reach::Inside),
-            ("virbr0", Reach::Inside),
-            ("vmbr7", Reach::Network),
-            ("flannel.1", Reach::Overlay),
-            ("wg0", Reach::Network),
-            ("eth0", Reach::Network),
-            ("vboxnet0", Reach::Inside),
+            ("eno1", Reachability::Network),
+            ("br0", Reachability::Network),
+            ("docker0", Reachability::HostOnly),
+            ("virbr0", Reachability::HostOnly),
+            ("vmbr7", Reachability::Network),
+            ("flannel.1", Reachability::Overlay),
+            ("wg0", Reachability::Network),
+            ("eth0", Reachability::Network),
+            ("vboxnet0", Reachability::HostOnly),
         ] {
             let interface = all.iter().find(|interface| interface.name == name).unwrap();
-            assert_eq!(reach(interface, &all), expected, "{name}");
+            assert_eq!(reachability(interface, &all), expected, "{name}");
         }
     }
 

@@ -1,9 +1,11 @@
 //! Networking: name resolution, addresses and outgoing connections. Nothing here calls libc's
 //! resolver.
 
+pub mod address_ownership;
 pub mod advertise;
+pub mod agent_port;
+pub mod api_alias;
 pub mod api_beacon;
-pub mod api_entrance;
 pub mod bind_address;
 mod certificate;
 pub mod client_cert;
@@ -24,9 +26,7 @@ pub mod linux;
 pub mod namespace;
 pub mod pem;
 pub mod port_owner;
-pub mod port_trouble;
 pub mod public_address;
-pub mod residence;
 pub mod resolver;
 #[cfg_attr(not(target_os = "linux"), expect(dead_code))]
 mod socket_table;

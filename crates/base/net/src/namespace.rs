@@ -5,7 +5,7 @@
 
 use std::{io, net::SocketAddr};
 
-use catalog::Namespace;
+use catalog::NetworkNamespace;
 use tokio::net::TcpSocket;
 
 /// Creates a TCP socket for connecting to `address`, inside the network namespace `entrance` if
@@ -15,7 +15,7 @@ use tokio::net::TcpSocket;
 /// As [`inside`].
 pub fn tcp_socket(
     address: SocketAddr,
-    entrance: Option<Namespace>,
+    entrance: Option<NetworkNamespace>,
 ) -> io::Result<(TcpSocket, SocketAddr)> {
     socket(address, entrance, |address| match address {
         SocketAddr::V4(_) => TcpSocket::new_v4(),
@@ -29,10 +29,10 @@ pub fn tcp_socket(
 /// As [`inside`].
 pub fn socket<S>(
     address: SocketAddr,
-    entrance: Option<Namespace>,
+    entrance: Option<NetworkNamespace>,
     create: impl FnOnce(SocketAddr) -> io::Result<S>,
 ) -> io::Result<(S, SocketAddr)> {
-    let Some(Namespace { process, inode, ip }) = entrance else {
+    let Some(NetworkNamespace { process, inode, ip }) = entrance else {
         return Ok((create(address)?, address));
     };
     let address = SocketAddr::new(ip, address.port());

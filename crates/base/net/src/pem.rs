@@ -21,7 +21,7 @@ pub enum PemError {
     NoPrivateKey,
     /// The `BEGIN` line has trailing text, because line breaks were lost.
     #[error("line {0}: expected a line break after -----BEGIN …")]
-    Joined(usize),
+    MissingLineBreak(usize),
     /// The `END` line is missing, or another section begins before it.
     #[error("line {0}: expected an -----END … after this -----BEGIN …; the file is incomplete")]
     Unfinished(usize),
@@ -46,7 +46,7 @@ pub fn certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemErro
 ///
 /// # Errors
 /// If there is no valid certificate.
-pub fn authorities(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
+pub fn ca_bundle(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
     let valid: Vec<_> = objects(text).into_iter().filter_map(Result::ok).collect();
     match valid.is_empty() {
         true => certificates(text),
@@ -113,7 +113,7 @@ fn sections(text: &[u8]) -> Vec<Section<'_>> {
             let is_whole = dashes.is_some_and(|at| &label[at..] == b"-----");
             let fault = match is_whole {
                 true => PemError::Unfinished(line),
-                false => PemError::Joined(line),
+                false => PemError::MissingLineBreak(line),
             };
             sections.push(Section {
                 label,
@@ -177,7 +177,7 @@ mod tests {
         for (text, error) in [
             (String::new(), None),
             (request, None),
-            (joined, Some(Joined(1))),
+            (joined, Some(MissingLineBreak(1))),
             (format!("{name}{}", &key[..99]), Some(Unfinished(2))),
             (
                 format!("{name}{key}").replace("\nM", "\n%"),
@@ -186,12 +186,12 @@ mod tests {
         ] {
             let (text, or) = (text.as_bytes(), |absence| error.unwrap_or(absence));
             assert_eq!(certificates(text).unwrap_err(), or(NoCertificate));
-            assert_eq!(authorities(text).unwrap_err(), or(NoCertificate));
+            assert_eq!(ca_bundle(text).unwrap_err(), or(NoCertificate));
             assert_eq!(private_key(text).unwrap_err(), or(NoPrivateKey));
         }
         assert_eq!(certificates(key.as_bytes()), Err(NoCertificate));
         let half = format!("{certificate}{}", &certificate[..99]);
         assert!(matches!(certificates(half.as_bytes()), Err(Unfinished(_))));
-        assert_eq!(authorities(half.as_bytes()).unwrap().len(), 1);
+        assert_eq!(ca_bundle(half.as_bytes()).unwrap().len(), 1);
     }
 }

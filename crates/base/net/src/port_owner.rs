@@ -6,7 +6,7 @@ use std::{fs, net::SocketAddr, path::Path};
 use catalog::Protocol;
 
 #[cfg(target_os = "linux")]
-use crate::socket_table::{LISTEN, Socket};
+use crate::socket_table::{LISTEN, SocketEntry};
 
 /// Maximum number of processes to inspect.
 pub(crate) const PROCESSES_MAX: usize = 32_768;
@@ -33,7 +33,7 @@ pub fn of(protocol: Protocol, address: SocketAddr) -> Option<Owner> {
     };
     let read =
         |version| fs::read_to_string(format!("/proc/net/{name}{version}")).unwrap_or_default();
-    let sockets = obstacles(&(read("") + &read("6")), protocol, address);
+    let sockets = conflicting_inodes(&(read("") + &read("6")), protocol, address);
     if sockets.is_empty() {
         return None;
     }
@@ -80,14 +80,18 @@ pub fn of(_protocol: Protocol, _address: SocketAddr) -> Option<Owner> {
 
 /// The inodes of the sockets in tables of `/proc/net` that conflict with `address`.
 #[cfg(target_os = "linux")]
-fn obstacles(tables: &str, protocol: Protocol, address: SocketAddr) -> Vec<u64> {
+fn conflicting_inodes(tables: &str, protocol: Protocol, address: SocketAddr) -> Vec<u64> {
     let wanted = address.ip().to_canonical();
     let (mut certain, mut possible) = (Vec::new(), Vec::new());
-    let has_port = |socket: &Socket| {
+    let has_port = |socket: &SocketEntry| {
         socket.local.port() == address.port()
             && (protocol == Protocol::Udp || socket.state == LISTEN)
     };
-    for Socket { local, inode, .. } in tables.lines().filter_map(Socket::parse).filter(has_port) {
+    for SocketEntry { local, inode, .. } in tables
+        .lines()
+        .filter_map(SocketEntry::parse)
+        .filter(has_port)
+    {
         let ips = [local.ip().to_canonical(), wanted];
         if ips[0].is_ipv4() != wanted.is_ipv4() {
             // `::` includes IPv4, unless its socket is for IPv6 only. The tables do not show that.
@@ -136,7 +140,7 @@ mod tests {
             (Protocol::Tcp, "[::]:82", &[6]),
             (Protocol::Tcp, "10.0.0.1:82", &[]),
         ] {
-            let seen = obstacles(&tables, protocol, address.parse().unwrap());
+            let seen = conflicting_inodes(&tables, protocol, address.parse().unwrap());
             assert_eq!(seen, inodes, "{protocol:?} {address}");
         }
     }

@@ -35,7 +35,7 @@ use self::{
     settings::ResolvConf,
 };
 use crate::interfaces::source_towards;
-use sys::files::file_stamp::FileStamp;
+use sys::files::file_fingerprint::FileFingerprint;
 use sys::process::descriptors;
 
 /// Maximum time in the cache, regardless of the time to live: health checks repeat a name every few seconds.
@@ -71,25 +71,25 @@ struct Inner {
 /// configuration.
 #[derive(Debug)]
 struct SystemConfig {
-    stamps: [Option<FileStamp>; 2],
+    stamps: [Option<FileFingerprint>; 2],
     settings: ResolvConf,
     hosts: Hosts,
-    cache: Mutex<HashMap<String, (Instant, Addresses)>>,
+    cache: Mutex<HashMap<String, (Instant, ResolvedAddresses)>>,
 }
 
 /// The result of a lookup.
 #[derive(Debug, Clone)]
-struct Addresses {
+struct ResolvedAddresses {
     /// The resolved addresses. Never empty.
-    listed: Vec<IpAddr>,
+    ips: Vec<IpAddr>,
     /// Whether addresses may be missing, because the query for one address family failed.
     is_partial: bool,
 }
 
-impl Addresses {
+impl ResolvedAddresses {
     fn complete(listed: Vec<IpAddr>) -> Self {
         Self {
-            listed,
+            ips: listed,
             is_partial: false,
         }
     }
@@ -105,17 +105,17 @@ pub struct ResolveError {
     pub reason: String,
     /// The local error, such as running out of file descriptors, that prevented a query.
     #[source]
-    pub shortage: Option<io::Error>,
+    pub local_error: Option<io::Error>,
 }
 
 impl Default for Resolver {
     fn default() -> Self {
-        Self::reading("/etc/resolv.conf".into(), "/etc/hosts".into(), DNS_PORT)
+        Self::from_files("/etc/resolv.conf".into(), "/etc/hosts".into(), DNS_PORT)
     }
 }
 
 impl Resolver {
-    fn reading(resolv_conf: PathBuf, hosts: PathBuf, port: u16) -> Self {
+    fn from_files(resolv_conf: PathBuf, hosts: PathBuf, port: u16) -> Self {
         let inner = Inner {
             resolv_conf,
             hosts,
@@ -155,36 +155,36 @@ impl Resolver {
     /// # Errors
     /// If no name server answers, or the name has no address.
     pub async fn lookup(&self, name: &str) -> Result<Vec<IpAddr>, ResolveError> {
-        Ok(self.addresses(name).await?.listed)
+        Ok(self.addresses(name).await?.ips)
     }
 
-    async fn addresses(&self, name: &str) -> Result<Addresses, ResolveError> {
+    async fn addresses(&self, name: &str) -> Result<ResolvedAddresses, ResolveError> {
         let bare = name
             .strip_prefix('[')
             .and_then(|rest| rest.strip_suffix(']'))
             .unwrap_or(name);
         if let Ok(address) = bare.parse() {
-            return Ok(Addresses::complete(vec![address]));
+            return Ok(ResolvedAddresses::complete(vec![address]));
         }
-        let system = self.inner.system();
+        let system = self.inner.system_config();
         let known = self
             .static_addresses(name)
-            .or_else(|| system.local(name))
-            .map(Addresses::complete)
+            .or_else(|| system.lookup_local(name))
+            .map(ResolvedAddresses::complete)
             .or_else(|| system.cached(name));
         let mut addresses = match known {
             Some(addresses) => addresses,
             None => {
                 let answer = search(&system.settings, name, LookupKind::Addresses).await?;
-                let addresses = Addresses {
-                    listed: answer.records.iter().filter_map(RData::ip_addr).collect(),
+                let addresses = ResolvedAddresses {
+                    ips: answer.records.iter().filter_map(RData::ip_addr).collect(),
                     is_partial: answer.is_partial,
                 };
                 system.cache_addresses(name, addresses.clone(), answer.ttl);
                 addresses
             }
         };
-        order::sort(&mut addresses.listed, source_towards);
+        order::sort(&mut addresses.ips, source_towards);
         Ok(addresses)
     }
 
@@ -194,13 +194,13 @@ impl Resolver {
     /// # Errors
     /// No name server answers, or the name has no address.
     pub async fn endpoints(&self, name: &str, port: u16) -> Result<Vec<SocketAddr>, ResolveError> {
-        if !is_service(name) {
+        if !is_srv_name(name) {
             let addresses = self.lookup(name).await?;
             return Ok(addresses.into_iter().map(|ip| (ip, port).into()).collect());
         }
         let mut endpoints = Vec::new();
         let mut failure = None;
-        for target in self.targets(name).await? {
+        for target in self.srv_targets(name).await? {
             match self.lookup(&target.target.to_ascii()).await {
                 Ok(ips) => endpoints.extend(ips.iter().map(|ip| SocketAddr::new(*ip, target.port))),
                 Err(error) => failure = Some(error),
@@ -213,8 +213,8 @@ impl Resolver {
     }
 
     /// The SRV records of a name, by priority. Never empty.
-    async fn targets(&self, name: &str) -> Result<Vec<SRV>, ResolveError> {
-        let system = self.inner.system();
+    async fn srv_targets(&self, name: &str) -> Result<Vec<SRV>, ResolveError> {
+        let system = self.inner.system_config();
         let answer = search(&system.settings, name, LookupKind::Services).await?;
         let mut targets: Vec<SRV> = answer
             .records
@@ -231,7 +231,7 @@ impl Resolver {
 }
 
 /// Whether this is the name of SRV records: a service and a protocol (RFC 2782) before the domain.
-fn is_service(name: &str) -> bool {
+fn is_srv_name(name: &str) -> bool {
     let mut labels = name.split('.');
     let is_service = labels.next().is_some_and(|label| label.starts_with('_'));
     is_service && matches!(labels.next(), Some("_tcp" | "_udp"))
@@ -239,8 +239,8 @@ fn is_service(name: &str) -> bool {
 
 impl Inner {
     /// Returns the system's resolver configuration, rereading its files if they have changed.
-    fn system(&self) -> Arc<SystemConfig> {
-        let stamps = [&self.resolv_conf, &self.hosts].map(|path| FileStamp::of(path));
+    fn system_config(&self) -> Arc<SystemConfig> {
+        let stamps = [&self.resolv_conf, &self.hosts].map(|path| FileFingerprint::from_path(path));
         let mut system = sys::lock(&self.system);
         if let Some(system) = &*system
             && system.stamps == stamps
@@ -250,7 +250,7 @@ impl Inner {
         let files = [&self.resolv_conf, &self.hosts].map(std::fs::read);
         // If file descriptors have run out, keep the last known settings; the next lookup rereads
         // the files.
-        let is_short = |file: &io::Result<_>| file.as_ref().is_err_and(descriptors::is_shortage);
+        let is_short = |file: &io::Result<_>| file.as_ref().is_err_and(descriptors::is_exhaustion);
         let is_short = files.iter().any(is_short);
         if is_short && let Some(system) = &*system {
             return system.clone();
@@ -272,7 +272,7 @@ impl Inner {
 
 impl SystemConfig {
     /// The addresses of a name in `/etc/hosts`, or of `localhost`.
-    fn local(&self, name: &str) -> Option<Vec<IpAddr>> {
+    fn lookup_local(&self, name: &str) -> Option<Vec<IpAddr>> {
         if let Some(addresses) = self.hosts.addresses(name) {
             return Some(addresses.to_vec());
         }
@@ -284,13 +284,13 @@ impl SystemConfig {
         None
     }
 
-    fn cached(&self, name: &str) -> Option<Addresses> {
+    fn cached(&self, name: &str) -> Option<ResolvedAddresses> {
         let cache = sys::lock(&self.cache);
         let (expiry, addresses) = cache.get(name)?;
         (Instant::now() < *expiry).then(|| addresses.clone())
     }
 
-    fn cache_addresses(&self, name: &str, addresses: Addresses, ttl: Duration) {
+    fn cache_addresses(&self, name: &str, addresses: ResolvedAddresses, ttl: Duration) {
         let now = Instant::now();
         let mut cache = sys::lock(&self.cache);
         if cache.len() >= CACHED_NAMES_MAX {
@@ -321,7 +321,7 @@ fn search<'a>(
         let fail = |reason: String, shortage| ResolveError {
             name: name.to_owned(),
             reason,
-            shortage,
+            local_error: shortage,
         };
         let candidates = settings.candidates(name);
         let candidates = candidates.map_err(|reason| fail(reason, None))?;
@@ -334,8 +334,10 @@ fn search<'a>(
             match answer {
                 Ok(answer) if !answer.records.is_empty() => return Ok(answer),
                 Ok(_) => {}
-                Err(error) if error.is_timeout => return Err(fail(error.reason, error.shortage)),
-                Err(error) => failure = Some((error.reason, error.shortage)),
+                Err(error) if error.is_timeout => {
+                    return Err(fail(error.reason, error.local_error));
+                }
+                Err(error) => failure = Some((error.reason, error.local_error)),
             }
         }
         let missing = match lookup {

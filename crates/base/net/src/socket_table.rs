@@ -13,14 +13,14 @@ pub(crate) const LISTEN: u8 = 10;
 
 /// One line of a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Socket {
+pub(crate) struct SocketEntry {
     pub(crate) local: SocketAddr,
     pub(crate) peer: SocketAddr,
     pub(crate) state: u8,
     pub(crate) inode: u64,
 }
 
-impl Socket {
+impl SocketEntry {
     /// Parses a line: columns 2 and 3 are the addresses, 4 the state, 10 the inode. Returns `None` for the heading.
     pub(crate) fn parse(line: &str) -> Option<Self> {
         let mut columns = line.split_ascii_whitespace().skip(1);
@@ -68,9 +68,9 @@ mod tests {
 
     #[test]
     fn line_has_addresses_state_and_inode() {
-        let socket = Socket::parse(LINE).unwrap();
+        let socket = SocketEntry::parse(LINE).unwrap();
         assert_eq!(socket.local.to_string(), "[::ffff:127.0.0.1]:80");
-        let expected = Socket {
+        let expected = SocketEntry {
             local: ([127, 0, 0, 1], 80).into(),
             peer: ([10, 0, 0, 2], 40_000).into(),
             state: CLOSE_WAIT,
@@ -87,7 +87,7 @@ mod tests {
             &LINE.replace("FFFF", "FF"),
             &LINE.replace("FFFF0000", ""),
         ] {
-            assert_eq!(Socket::parse(line), None, "{line}");
+            assert_eq!(SocketEntry::parse(line), None, "{line}");
         }
     }
 }

@@ -13,10 +13,10 @@ use rustls::{
 use tokio_rustls::TlsAcceptor;
 
 /// A dialer that trusts only the tests' root.
-pub fn trusting() -> Dialer {
+pub fn trusting_dialer() -> Dialer {
     let root = include_bytes!("../tests/vectors/tls/root.der");
     let root = CertificateDer::from(&root[..]);
-    Dialer::trusting(Resolver::default(), vec![root]).unwrap()
+    Dialer::with_root_certificates(Resolver::default(), vec![root]).unwrap()
 }
 
 /// The server's side, with a certificate of that root for 127.0.0.1.

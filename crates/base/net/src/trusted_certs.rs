@@ -32,11 +32,11 @@ use rustls::{
 use rustls_native_certs::{CertificateResult, ErrorKind, load_certs_from_paths};
 
 use crate::certificate::Certificate;
-use sys::process::descriptors::is_caused_by_shortage;
+use sys::process::descriptors::is_caused_by_exhaustion;
 
 /// Which names in a certificate are matched against the server's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ValidNames {
+pub enum NameCheck {
     /// Only the subject alternative names, as in Go programs.
     Alternative,
     /// The subject alternative names, or the common name if there are none, as in curl.
@@ -97,7 +97,7 @@ impl CertPaths {
 /// # Errors
 /// If there are none, the locations that the variables name have none, or file descriptors have run
 /// out.
-pub fn system() -> io::Result<Vec<CertificateDer<'static>>> {
+pub fn load_system_roots() -> io::Result<Vec<CertificateDer<'static>>> {
     let named = CertPaths::from_variables(|name| env::var_os(name));
     load(&named, CertPaths::of_system())
 }
@@ -117,7 +117,7 @@ fn load(named: &CertPaths, mut default: CertPaths) -> io::Result<Vec<Certificate
     }
     // Fail if file descriptors ran out, or some certificates would be missing for the life of this
     // process.
-    let is_short = |error: &rustls_native_certs::Error| is_caused_by_shortage(error);
+    let is_short = |error: &rustls_native_certs::Error| is_caused_by_exhaustion(error);
     if let Some(at) = loaded.errors.iter().position(is_short) {
         return Err(io::Error::other(loaded.errors.swap_remove(at)));
     }
@@ -146,7 +146,7 @@ fn load(named: &CertPaths, mut default: CertPaths) -> io::Result<Vec<Certificate
 /// When none of them is valid, or TLS cannot be set up.
 pub fn client_config(
     certificates: Vec<CertificateDer<'static>>,
-    names: ValidNames,
+    names: NameCheck,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, String> {
     let verifier = Arc::new(TrustedCertVerifier::new(certificates, names)?);
     let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
@@ -162,13 +162,13 @@ struct TrustedCertVerifier {
     certificates: Vec<CertificateDer<'static>>,
     /// Verifier for certificates issued by the trusted CAs; `None` if no trusted certificate is a
     /// CA.
-    web: Option<Arc<WebPkiServerVerifier>>,
+    webpki: Option<Arc<WebPkiServerVerifier>>,
     algorithms: WebPkiSupportedAlgorithms,
-    names: ValidNames,
+    names: NameCheck,
 }
 
 impl TrustedCertVerifier {
-    fn new(certificates: Vec<CertificateDer<'static>>, names: ValidNames) -> Result<Self, String> {
+    fn new(certificates: Vec<CertificateDer<'static>>, names: NameCheck) -> Result<Self, String> {
         let parsed: Vec<_> = certificates
             .iter()
             .map(|der| Certificate::parse(der))
@@ -177,7 +177,7 @@ impl TrustedCertVerifier {
         // Certificates that fail to parse are left to rustls.
         let authorities = certificates.iter().zip(&parsed);
         let authorities =
-            authorities.filter(|(_, parsed)| parsed.as_ref().is_none_or(Certificate::is_authority));
+            authorities.filter(|(_, parsed)| parsed.as_ref().is_none_or(Certificate::is_ca));
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(authorities.map(|(der, _)| der.clone()));
         if roots.is_empty() && parsed.iter().all(Option::is_none) {
@@ -189,7 +189,7 @@ impl TrustedCertVerifier {
             .then(|| WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build());
         Ok(Self {
             certificates,
-            web: web.transpose().map_err(|error| error.to_string())?,
+            webpki: web.transpose().map_err(|error| error.to_string())?,
             algorithms,
             names,
         })
@@ -204,8 +204,8 @@ impl TrustedCertVerifier {
         now: UnixTime,
     ) -> bool {
         let is_issuer = |issuer: &Certificate| {
-            issuer.is_authority()
-                && issuer.check_period(now).is_ok()
+            issuer.is_ca()
+                && issuer.check_validity(now).is_ok()
                 && certificate.is_issued_by(issuer, self.algorithms.all)
         };
         let mut trusted = self.certificates.iter();
@@ -245,7 +245,7 @@ impl ServerCertVerifier for TrustedCertVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if self.names == ValidNames::Pinned {
+        if self.names == NameCheck::Pinned {
             // The handshake still proves that the server has the certificate's private key.
             return match self.certificates.contains(end_entity) {
                 true => Ok(ServerCertVerified::assertion()),
@@ -256,12 +256,12 @@ impl ServerCertVerifier for TrustedCertVerifier {
         let trusted = certificate.as_ref();
         let trusted = trusted.filter(|certificate| self.is_trusted(end_entity, certificate, now));
         let verified = if let Some(certificate) = trusted {
-            certificate.check_period(now)?;
+            certificate.check_validity(now)?;
             if !certificate.is_for_servers() {
                 return Err(CertificateError::InvalidPurpose.into());
             }
             verify_name(end_entity, certificate, server_name)
-        } else if let Some(web) = &self.web {
+        } else if let Some(web) = &self.webpki {
             web.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
         } else {
             Err(CertificateError::UnknownIssuer.into())
@@ -269,7 +269,7 @@ impl ServerCertVerifier for TrustedCertVerifier {
         match verified {
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) if self.names == ValidNames::AlternativeOrCommon
+            )) if self.names == NameCheck::AlternativeOrCommon
                 && certificate
                     .as_ref()
                     .is_some_and(|certificate| certificate.has_common_name(server_name))
@@ -293,7 +293,7 @@ impl ServerCertVerifier for TrustedCertVerifier {
         let mut schemes = self.algorithms.mapping.iter();
         let scheme = schemes.find(|(scheme, _)| *scheme == dss.scheme);
         let has_signed =
-            |algorithm: &_| certificate.has_signed(*algorithm, message, dss.signature());
+            |algorithm: &_| certificate.verifies_signature(*algorithm, message, dss.signature());
         if scheme.is_some_and(|(_, algorithms)| algorithms.iter().any(has_signed)) {
             Ok(HandshakeSignatureValid::assertion())
         } else {

@@ -4,7 +4,7 @@ use std::{fmt, io};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Code, Problem, joined, printable};
+use crate::{Code, Problem, join_non_empty, printable};
 
 /// Exit codes of the operator's commands. They are part of the interface; `docs/reference/commands.md` and
 /// `--help` show them.
@@ -95,7 +95,7 @@ impl Error {
     /// Adds what was done after the failure, such as a rollback, in front of the remedy.
     #[must_use]
     pub fn with_outcome(self, outcome: &str) -> Self {
-        let remedy = joined(outcome, "; ", &self.problem.remedy);
+        let remedy = join_non_empty(outcome, "; ", &self.problem.remedy);
         self.fix(remedy)
     }
 
@@ -119,7 +119,7 @@ impl From<io::Error> for Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&printable::message(&self.problem.to_string()))
+        f.write_str(&printable::escape_message(&self.problem.to_string()))
     }
 }
 

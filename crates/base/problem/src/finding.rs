@@ -42,12 +42,12 @@ pub struct Finding {
 impl Finding {
     /// Creates a step without a problem.
     pub fn ok(step: &str, what: impl Into<String>) -> Self {
-        Self::from(Problem::failed(step, what)).passed()
+        Self::from(Problem::failed(step, what)).into_passed()
     }
 
     /// Marks the step as passed, keeping its cause and remedy as hints.
     #[must_use]
-    pub fn passed(mut self) -> Self {
+    pub fn into_passed(mut self) -> Self {
         self.state = Mark::Ok;
         self
     }

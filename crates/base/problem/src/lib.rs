@@ -98,12 +98,12 @@ impl Problem {
 
     /// Creates a warning: the component `part` still works.
     pub fn warning(part: &str, what: impl Into<String>) -> Self {
-        Self::failed(part, what).demoted()
+        Self::failed(part, what).into_warning()
     }
 
     /// Turns a failure into a warning.
     #[must_use]
-    pub fn demoted(mut self) -> Self {
+    pub fn into_warning(mut self) -> Self {
         self.severity = Severity::Warning;
         self
     }
@@ -130,7 +130,7 @@ impl Problem {
     }
 
     /// Sets the command that fixes the problem. Untrusted values must be quoted with
-    /// [`shell_word`].
+    /// [`shell_quote`].
     #[must_use]
     pub fn run(mut self, command: impl Into<String>) -> Self {
         self.command = command.into();
@@ -139,7 +139,7 @@ impl Problem {
 
     /// Sets the code.
     #[must_use]
-    pub fn coded(mut self, code: Code) -> Self {
+    pub fn with_code(mut self, code: Code) -> Self {
         self.code = Some(code);
         self
     }
@@ -154,27 +154,27 @@ impl Problem {
 
     /// Returns remedy and command as one text.
     pub fn advice(&self) -> String {
-        joined(&self.remedy, ": ", &self.command)
+        join_non_empty(&self.remedy, ": ", &self.command)
     }
 }
 
 /// Formats the problem as one line: `what: cause; remedy: command`.
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let fault = joined(&self.what, ": ", &self.cause);
-        f.write_str(&joined(&fault, "; ", &self.advice()))
+        let fault = join_non_empty(&self.what, ": ", &self.cause);
+        f.write_str(&join_non_empty(&fault, "; ", &self.advice()))
     }
 }
 
 impl std::error::Error for Problem {}
 
-fn joined(first: &str, separator: &str, second: &str) -> String {
+fn join_non_empty(first: &str, separator: &str, second: &str) -> String {
     let has_both = !first.is_empty() && !second.is_empty();
     [first, if has_both { separator } else { "" }, second].concat()
 }
 
 /// Quotes a text as a single shell argument, if necessary.
-pub fn shell_word(text: &str) -> String {
+pub fn shell_quote(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._/:@,+=%".contains(c);
     if !text.is_empty() && text.chars().all(is_plain) {
         return text.to_owned();

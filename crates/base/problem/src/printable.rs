@@ -4,7 +4,7 @@
 const MESSAGE_CHARS_MAX: usize = 4000;
 
 /// Like [`escaped`], with a length limit large enough for a message with cause and remedy.
-pub fn message(text: &str) -> String {
+pub fn escape_message(text: &str) -> String {
     escaped(text, MESSAGE_CHARS_MAX)
 }
 
@@ -16,7 +16,7 @@ pub fn escaped(text: &str, chars_max: usize) -> String {
             escaped.push('…');
             break;
         }
-        if char.is_control() || is_format(char) {
+        if char.is_control() || is_format_char(char) {
             escaped.extend(char.escape_default());
         } else {
             escaped.push(char);
@@ -26,7 +26,7 @@ pub fn escaped(text: &str, chars_max: usize) -> String {
 }
 
 /// Whether a character hides or reorders others (Unicode's format characters).
-pub fn is_format(char: char) -> bool {
+pub fn is_format_char(char: char) -> bool {
     matches!(
         char,
         '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'

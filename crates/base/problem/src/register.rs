@@ -16,7 +16,7 @@ use crate::Problem;
 /// Maximum number of problems stored per reporter, and returned by [`current`].
 const PROBLEMS_MAX: usize = 1000;
 /// Maximum number of log lines about one problem while it lasts.
-const LINES_MAX: usize = 4;
+const LOG_LINES_MAX: usize = 4;
 
 static REGISTER: Mutex<BTreeMap<u64, Vec<Problem>>> = Mutex::new(BTreeMap::new());
 static NEXT_KEY: AtomicU64 = AtomicU64::new(0);
@@ -77,7 +77,7 @@ impl Reporter {
             let (what, remedy) = (&problem.what, problem.advice());
             let logged = self.logged.entry(what.clone());
             let logged = logged.or_insert_with(|| ended.remove(what).unwrap_or_default());
-            if logged.len() < LINES_MAX && logged.insert(remedy.clone()) {
+            if logged.len() < LOG_LINES_MAX && logged.insert(remedy.clone()) {
                 let [cause, remedy] =
                     [&problem.cause, &remedy].map(|text| (!text.is_empty()).then_some(&**text));
                 if self.is_quiet {

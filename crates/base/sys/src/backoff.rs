@@ -9,12 +9,12 @@ use tokio::time::Instant;
 const STABLE_TIME: Duration = Duration::from_secs(10);
 
 /// Exponential backoff: each delay between attempts is twice the previous one. Only
-/// [`Backoff::delay`] and [`Backoff::pending`] read the clock, so pure code can use the rest.
+/// [`Backoff::next_deadline`] and [`Backoff::pending`] read the clock, so pure code can use the rest.
 #[derive(Debug, Clone, Copy)]
 pub struct Backoff {
     first: Duration,
     max: Duration,
-    pause: Duration,
+    current: Duration,
     due: Option<Instant>,
 }
 
@@ -24,41 +24,41 @@ impl Backoff {
         Self {
             first,
             max,
-            pause: first,
+            current: first,
             due: None,
         }
     }
 
     /// Returns the next delay, and doubles the one after it.
-    pub fn next_pause(&mut self) -> Duration {
-        self.next_pause_up_to(self.max)
+    pub fn next_delay(&mut self) -> Duration {
+        self.next_delay_up_to(self.max)
     }
 
-    /// Like [`Backoff::next_pause`], but capped at `max`, for callers whose limit varies.
-    pub fn next_pause_up_to(&mut self, max: Duration) -> Duration {
-        let pause = self.pause.min(max);
-        self.pause = pause.saturating_mul(2);
+    /// Like [`Backoff::next_delay`], but capped at `max`, for callers whose limit varies.
+    pub fn next_delay_up_to(&mut self, max: Duration) -> Duration {
+        let pause = self.current.min(max);
+        self.current = pause.saturating_mul(2);
         pause
     }
 
     /// Starts the next delay and returns its deadline.
-    pub fn delay(&mut self) -> Instant {
+    pub fn next_deadline(&mut self) -> Instant {
         let stable_time = STABLE_TIME.max(self.max);
         if self.due.is_some_and(|due| due.elapsed() > stable_time) {
             self.reset();
         }
-        let due = Instant::now() + self.next_pause();
+        let due = Instant::now() + self.next_delay();
         *self.due.insert(due)
     }
 
-    /// Returns the deadline set by [`Backoff::delay`]; `None` if the next attempt is already due.
+    /// Returns the deadline set by [`Backoff::next_deadline`]; `None` if the next attempt is already due.
     pub fn pending(&self) -> Option<Instant> {
         self.due.filter(|due| *due > Instant::now())
     }
 
     /// Resets the delay to its initial value.
     pub fn reset(&mut self) {
-        self.pause = self.first;
+        self.current = self.first;
     }
 }
 
@@ -79,11 +79,11 @@ mod tests {
     #[test]
     fn pauses_double_up_to_the_maximum() {
         let mut backoff = Backoff::new(SECOND, 5 * SECOND);
-        let pauses = [(); 5].map(|()| backoff.next_pause().as_secs());
+        let pauses = [(); 5].map(|()| backoff.next_delay().as_secs());
         assert_eq!(pauses, [1, 2, 4, 5, 5]);
-        assert_eq!(backoff.next_pause_up_to(60 * SECOND), 10 * SECOND);
+        assert_eq!(backoff.next_delay_up_to(60 * SECOND), 10 * SECOND);
         backoff.reset();
-        assert_eq!(backoff.next_pause(), SECOND);
+        assert_eq!(backoff.next_delay(), SECOND);
     }
 
     #[tokio::test(start_paused = true)]
@@ -92,7 +92,7 @@ mod tests {
         for (quiet, pause) in [(0, 1), (0, 2), (10, 4), (11, 1)] {
             tokio::time::advance(quiet * SECOND).await;
             assert_eq!(backoff.pending(), None);
-            let due = backoff.delay();
+            let due = backoff.next_deadline();
             assert_eq!(due - Instant::now(), pause * SECOND);
             assert_eq!(backoff.pending(), Some(due));
             tokio::time::advance(pause * SECOND).await;

@@ -78,7 +78,7 @@ pub struct Cursor<T> {
 /// Number of entries dropped before the reader got to them. The reader continues with the oldest
 /// remaining entry.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Missed(pub u64);
+pub struct Lagged(pub u64);
 
 impl<T: Clone> Cursor<T> {
     /// Creates a reader of the entries from now on.
@@ -95,12 +95,12 @@ impl<T: Clone> Cursor<T> {
     }
 
     /// Takes the next entry, if there is one.
-    pub fn try_next(&mut self) -> Option<Result<T, Missed>> {
+    pub fn try_next(&mut self) -> Option<Result<T, Lagged>> {
         let journal = self.journal_rx.borrow_and_update();
         let Some(mut unread) = journal.after(self.position) else {
             let missed = journal.last - journal.entries.len() as u64 - self.position;
             self.position += missed;
-            return Some(Err(Missed(missed)));
+            return Some(Err(Lagged(missed)));
         };
         let entry = unread.next()?;
         self.position += 1;
@@ -108,7 +108,7 @@ impl<T: Clone> Cursor<T> {
     }
 
     /// Waits for the next entry; `None` after the last one of a journal that was dropped. Cancel safe.
-    pub async fn next(&mut self) -> Option<Result<T, Missed>> {
+    pub async fn next(&mut self) -> Option<Result<T, Lagged>> {
         // A reader with a long backlog must not block other tasks.
         tokio::task::coop::consume_budget().await;
         loop {
@@ -149,7 +149,7 @@ mod tests {
             assert_eq!(read, Some(Ok(entry)));
         }
         drop(journal);
-        for expected in [Some(Err(Missed(2))), Some(Ok('d')), Some(Ok('e')), None] {
+        for expected in [Some(Err(Lagged(2))), Some(Ok('d')), Some(Ok('e')), None] {
             assert_eq!(slow.next().await, expected);
         }
     }

@@ -7,9 +7,9 @@ pub mod journal;
 pub mod json;
 pub mod log;
 pub mod process;
-pub mod programs;
 #[cfg(any(test, feature = "testing"))]
-pub mod released;
+pub mod release_fixtures;
+pub mod subprocess;
 pub mod task;
 #[cfg(feature = "testing")]
 pub mod test_effort;

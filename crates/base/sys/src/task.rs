@@ -59,7 +59,7 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
 }
 
 /// Sleeps until `deadline`, or for ever if it is `None`.
-pub async fn until(deadline: Option<Instant>) {
+pub async fn sleep_until_some(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => sleep_until(deadline).await,
         None => pending().await,
@@ -68,7 +68,10 @@ pub async fn until(deadline: Option<Instant>) {
 
 /// Waits for the value to change; returns `false` on `shutdown` or if the sender is gone. A change
 /// that is simultaneous with `shutdown` wins, so a task that persists the value misses no update.
-pub async fn changed<T>(value_rx: &mut watch::Receiver<T>, shutdown: &CancellationToken) -> bool {
+pub async fn changed_or_shutdown<T>(
+    value_rx: &mut watch::Receiver<T>,
+    shutdown: &CancellationToken,
+) -> bool {
     tokio::select! {
         biased;
         changed = value_rx.changed() => changed.is_ok(),

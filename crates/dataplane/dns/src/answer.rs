@@ -18,14 +18,14 @@ use super::{
 /// be forged.
 pub(super) const DATAGRAM_BYTES_MAX: u16 = 1232;
 /// Maximum length of an answer over UDP to a client that does not announce a limit with EDNS.
-const PLAIN_BYTES_MAX: u16 = 512;
+const NON_EDNS_BYTES_MAX: u16 = 512;
 /// Maximum number of addresses or ports in an answer. If there are more, each answer has a different
 /// selection.
 const RECORDS_MAX: usize = 256;
 /// Length of the EDNS record in an answer.
 const EDNS_BYTES: u16 = 11;
 /// Offset of the question's name in every message.
-const NAME_AT: usize = 12;
+const QUESTION_NAME_OFFSET: usize = 12;
 /// Highest offset that a compression pointer can have.
 const POINTER_MAX: usize = 0x3fff;
 
@@ -71,13 +71,13 @@ pub(super) fn answer(
     rotation: usize,
     out: &mut Vec<u8>,
 ) -> Option<AnsweredQuery> {
-    let question = Question::read(message)?;
+    let question = Question::parse(message)?;
     out.clear();
-    let written = write(&question, transport, zone, rotation, out);
+    let written = write_response(&question, transport, zone, rotation, out);
     Some(written.expect("invariant: what does not fit is left out"))
 }
 
-fn write(
+fn write_response(
     question: &Question<'_>,
     transport: Transport,
     zone: &Zone,
@@ -89,15 +89,15 @@ fn write(
         (Transport::Stream, _) => u16::MAX,
         (_, Some(edns)) => edns
             .max_payload()
-            .clamp(PLAIN_BYTES_MAX, DATAGRAM_BYTES_MAX),
-        (_, None) => PLAIN_BYTES_MAX,
+            .clamp(NON_EDNS_BYTES_MAX, DATAGRAM_BYTES_MAX),
+        (_, None) => NON_EDNS_BYTES_MAX,
     };
     let mut encoder = BinEncoder::new(out);
     encoder.set_max_size(longest);
     let head = encoder.place::<Header>()?;
     let mut writer = ResponseWriter {
         encoder,
-        longest: usize::from(longest - edns.map_or(0, |_| EDNS_BYTES)),
+        max_len: usize::from(longest - edns.map_or(0, |_| EDNS_BYTES)),
         head: question.head,
         counts: HeaderCounts::default(),
     };
@@ -143,7 +143,7 @@ fn write(
 struct ResponseWriter<'a> {
     encoder: BinEncoder<'a>,
     /// Maximum length of the response, without the space reserved for the EDNS record.
-    longest: usize,
+    max_len: usize,
     head: Metadata,
     counts: HeaderCounts,
 }
@@ -231,7 +231,7 @@ impl ResponseWriter<'_> {
         I: IntoIterator<Item = &'a EncodedRecord, IntoIter: Clone>,
     {
         for record in rotate(records.into_iter(), rotation) {
-            if !self.write_record(NAME_AT, record)? {
+            if !self.write_record(QUESTION_NAME_OFFSET, record)? {
                 self.head.truncation = true;
                 break;
             }
@@ -251,7 +251,7 @@ impl ResponseWriter<'_> {
         for endpoint in endpoints {
             // The target's name follows the owner name, the fixed fields, priority, weight and
             // port.
-            let target = at + 2 + EncodedRecord::DATA_AT + 6;
+            let target = at + 2 + EncodedRecord::DATA_OFFSET + 6;
             at += 2 + endpoint.srv.bytes().len();
             // Ports of one address are adjacent.
             if last.replace(endpoint.ip) == Some(endpoint.ip) {
@@ -268,7 +268,7 @@ impl ResponseWriter<'_> {
     /// Writes a record, with its owner's name as a pointer to the offset `owner`. Returns whether it fits.
     fn write_record(&mut self, owner: usize, record: &EncodedRecord) -> Result<bool, ProtoError> {
         let bytes = record.bytes();
-        if self.encoder.offset() + 2 + bytes.len() > self.longest {
+        if self.encoder.offset() + 2 + bytes.len() > self.max_len {
             return Ok(false);
         }
         let pointer = u16::try_from(owner & POINTER_MAX).unwrap_or_default() | 0xc000;

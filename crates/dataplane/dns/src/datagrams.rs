@@ -25,7 +25,7 @@ use super::{
 /// (GRO). Only the used part takes memory.
 const BUFFER_BYTES: usize = 64 * 1024;
 /// Backoff after a socket error, so that a persistent error does not become a busy loop.
-const ERROR_PAUSE: Duration = Duration::from_millis(100);
+const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Answers questions until the task is dropped.
 pub(super) async fn serve(
@@ -33,7 +33,7 @@ pub(super) async fn serve(
     zones_rx: watch::Receiver<Arc<Zone>>,
     status: Arc<SharedStatus>,
 ) -> io::Result<()> {
-    let mut server = Server {
+    let mut server = UdpServer {
         state: UdpSocketState::new((&socket).into())?,
         socket,
         zones_rx,
@@ -68,12 +68,12 @@ pub(super) async fn serve(
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            Err(_) => tokio::time::sleep(ERROR_PAUSE).await,
+            Err(_) => tokio::time::sleep(ERROR_BACKOFF).await,
         }
     }
 }
 
-struct Server {
+struct UdpServer {
     socket: UdpSocket,
     state: UdpSocketState,
     zones_rx: watch::Receiver<Arc<Zone>>,
@@ -84,7 +84,7 @@ struct Server {
     out: Vec<u8>,
 }
 
-impl Server {
+impl UdpServer {
     fn answer(&mut self, packet: &[u8], meta: &RecvMeta) {
         let rotation = self.random.next_u32() as usize;
         let zone = self.zones_rx.borrow();

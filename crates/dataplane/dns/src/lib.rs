@@ -31,12 +31,12 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use net::port_trouble::AgentPort;
+use net::agent_port::AgentPort;
 use problem::Problem;
 use routes::{Routes, View};
 pub use status::{DnsStatus, SharedStatus};
-pub use zone::Facts;
 use zone::Zone;
+pub use zone::ZoneSettings;
 
 /// Delay before retrying to bind the port.
 const BIND_RETRY: Duration = Duration::from_secs(5);
@@ -44,7 +44,7 @@ const BIND_RETRY: Duration = Duration::from_secs(5);
 /// Serves DNS at `address` until `shutdown`. Blocks, so call it on a dedicated thread.
 pub fn run(
     address: SocketAddr,
-    facts: Facts,
+    facts: ZoneSettings,
     views_rx: watch::Receiver<Arc<View>>,
     status: &Arc<SharedStatus>,
     shutdown: &CancellationToken,
@@ -64,13 +64,13 @@ pub fn run(
 
 async fn serve(
     address: SocketAddr,
-    facts: Facts,
+    facts: ZoneSettings,
     mut views_rx: watch::Receiver<Arc<View>>,
     status: &Arc<SharedStatus>,
 ) -> io::Result<()> {
     let (datagrams, streams) = bind(address, status).await;
     // Before routing begins the set of services is unknown. Questions wait in the sockets.
-    if routes::routing_begins(&mut views_rx).await.is_none() {
+    if routes::wait_for_routing(&mut views_rx).await.is_none() {
         return Ok(());
     }
     let (zones_tx, zones_rx) = watch::channel(Arc::new(Zone::new(facts)));
@@ -101,7 +101,7 @@ async fn publish_zones(
         let is_same =
             |(seen, before): &(u64, Arc<Routes>)| *seen == changes && Arc::ptr_eq(before, routes);
         if !seen.as_ref().is_some_and(is_same) {
-            let zone = Arc::new(zones_tx.borrow().next(routes, &view.catalog));
+            let zone = Arc::new(zones_tx.borrow().rebuild(routes, &view.catalog));
             status.set_zone(&zone);
             zones_tx.send_replace(zone);
             seen = Some((changes, routes.clone()));

@@ -34,7 +34,7 @@ pub struct ServiceLabels<'a> {
 
 /// Assigns labels to services. `oldest` returns the creation time of a service's oldest instance; it is
 /// called only for services with the same label.
-pub fn named<'a>(
+pub fn assign_labels<'a>(
     services: impl IntoIterator<Item = &'a str>,
     oldest: impl Fn(&str) -> Timestamp,
 ) -> ServiceLabels<'a> {
@@ -109,12 +109,12 @@ mod tests {
             Timestamp::from_unix_nanos(seconds)
         };
         for order in [["web_1", "web.1", "web-1"], ["web-1", "web_1", "web.1"]] {
-            let named = named(order, created);
+            let named = assign_labels(order, created);
             // If two services are equally old, the first by name gets the label.
             assert_eq!(named.by_label, [("web-1".to_owned(), "web.1")].into());
             assert_eq!(named.nameless.len(), 2, "{named:?}");
         }
-        let named = named(["db", "/"], created);
+        let named = assign_labels(["db", "/"], created);
         assert_eq!(named.by_label.len(), 1);
         assert!(
             named.nameless[0].starts_with("/ has no DNS name"),

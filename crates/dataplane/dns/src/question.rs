@@ -23,7 +23,7 @@ pub(super) struct Question<'a> {
 impl<'a> Question<'a> {
     /// Parses a message. Errors are reported by the response code in `head`. Returns `None` for messages
     /// that must not be answered: responses, which could cause an endless loop, and fragments without an ID.
-    pub(super) fn read(message: &'a [u8]) -> Option<Self> {
+    pub(super) fn parse(message: &'a [u8]) -> Option<Self> {
         let mut decoder = BinDecoder::new(message);
         let Header { metadata, counts } = Header::read(&mut decoder).ok()?;
         if metadata.message_type != MessageType::Query {

@@ -13,7 +13,7 @@ pub(super) struct EncodedRecord(Box<[u8]>);
 
 impl EncodedRecord {
     /// Offset of the data.
-    pub(super) const DATA_AT: usize = 10;
+    pub(super) const DATA_OFFSET: usize = 10;
 
     pub(super) fn new(ttl: u32, data: RData) -> Self {
         let mut bytes = Vec::new();

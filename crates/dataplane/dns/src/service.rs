@@ -15,13 +15,13 @@ use super::record::{Addresses, EncodedRecord};
 pub(super) struct ServiceInputs {
     /// Whether the service owns a ServicePort.
     pub(super) owns_port: bool,
-    pub(super) tcp: Vec<Contact>,
-    pub(super) udp: Vec<Contact>,
+    pub(super) tcp: Vec<InstanceAddress>,
+    pub(super) udp: Vec<InstanceAddress>,
 }
 
 /// Address at which clients reach a port of an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Contact {
+pub(super) struct InstanceAddress {
     /// The ServicePort that maps to this port, or 0 if there is none.
     pub(super) service_port: u16,
     pub(super) address: SocketAddr,
@@ -56,7 +56,7 @@ pub(super) struct ServiceEndpoint {
 impl ServiceRecords {
     /// Builds the records of the service with this label, under the domain `instances`. Reuses
     /// `before` if it was built from the same inputs.
-    pub(super) fn of(
+    pub(super) fn build_or_reuse(
         label: &str,
         instances: &Name,
         ttl: u32,
@@ -84,13 +84,13 @@ impl ServiceRecords {
     }
 
     /// Finds an endpoint whose IP address is encoded as `label`; see [`address_label`].
-    pub(super) fn address(&self, label: &[u8]) -> Option<&ServiceEndpoint> {
+    pub(super) fn find_by_address_label(&self, label: &[u8]) -> Option<&ServiceEndpoint> {
         let mut endpoints = self.tcp.iter().chain(&self.udp);
         endpoints.find(|endpoint| address_label(endpoint.ip).as_bytes() == label)
     }
 }
 
-fn service_endpoints(name: &Name, ttl: u32, contacts: &[Contact]) -> Vec<ServiceEndpoint> {
+fn service_endpoints(name: &Name, ttl: u32, contacts: &[InstanceAddress]) -> Vec<ServiceEndpoint> {
     let mut by_address: BTreeMap<SocketAddr, (u8, BTreeSet<u16>)> = BTreeMap::new();
     for contact in contacts {
         let (weight, ports) = by_address.entry(contact.address).or_default();

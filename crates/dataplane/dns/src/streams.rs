@@ -26,7 +26,7 @@ const QUERY_BYTES_MAX: usize = 4096;
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Backoff after a failed accept, so that running out of file descriptors does not become a busy
 /// loop.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Accepts TCP connections and answers their queries until the task is dropped.
 pub(super) async fn serve(
@@ -42,7 +42,7 @@ pub(super) async fn serve(
             connections.join_next().await;
         }
         let Ok((stream, _)) = listener.accept().await else {
-            tokio::time::sleep(ACCEPT_PAUSE).await;
+            tokio::time::sleep(ACCEPT_BACKOFF).await;
             continue;
         };
         let (zones_rx, status) = (zones_rx.clone(), status.clone());

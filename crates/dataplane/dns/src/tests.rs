@@ -5,7 +5,8 @@ mod foreign_bytes;
 use std::{net::IpAddr, time::Instant};
 
 use catalog::{
-    Access, Author, LocalHost, Now, Port, Service, State, Status, Timestamp, TunnelHost, TunnelKey,
+    Author, CatalogState, LocalHost, Now, Port, PortAccess, Service, Status, Timestamp, TunnelHost,
+    TunnelKey,
 };
 use hickory_proto::{
     op::{Edns, Message, MessageType, OpCode, Query, ResponseCode},
@@ -16,7 +17,7 @@ use hickory_proto::{
 };
 
 use super::{
-    Facts, Zone,
+    Zone, ZoneSettings,
     answer::{DATAGRAM_BYTES_MAX, QueryOutcome, Transport, answer},
 };
 use routes::{Router, Routes};
@@ -28,7 +29,7 @@ fn instance(name: &str, id: &str, ip: &str, ports: &[(&str, u16, u16)]) -> Servi
         port,
         service_port,
         ip: ip.into(),
-        access: Access::Public,
+        access: PortAccess::Public,
         claim_state: catalog::ClaimState::Holding,
     };
     Service {
@@ -42,13 +43,13 @@ fn instance(name: &str, id: &str, ip: &str, ports: &[(&str, u16, u16)]) -> Servi
         proxy_mode: "tcp".into(),
         weight: None,
         locality: None,
-        traits: catalog::Traits::default(),
+        traits: catalog::Tags::default(),
         status: Status::Alive,
     }
 }
 
-fn facts() -> Facts {
-    Facts {
+fn zone_settings() -> ZoneSettings {
+    ZoneSettings {
         ttl: 1,
         services: Some([192, 168, 168, 168].into()),
         server: [10, 0, 0, 9].into(),
@@ -65,20 +66,20 @@ fn now() -> Now {
 }
 
 fn next(zone: &Zone, services: &[Service]) -> Zone {
-    let mut state = State::new("here", "test");
+    let mut state = CatalogState::new("here", "test");
 
     for service in services {
         state.apply(service.clone(), Author::Own, now()).unwrap();
     }
-    zone.next(&Routes::of(state.snapshot()), state.snapshot())
+    zone.rebuild(&Routes::from_snapshot(state.snapshot()), state.snapshot())
 }
 
 fn zone(services: &[Service]) -> Zone {
-    next(&Zone::new(facts()), services)
+    next(&Zone::new(zone_settings()), services)
 }
 
 /// A zone with every kind of record.
-fn lab() -> Zone {
+fn sample_zone() -> Zone {
     let two_ports = [("tcp", 10080, 8001), ("tcp", 10081, 9001)];
     let udp = [("udp", 0, 514), ("udp", 10514, 1514)];
     let mut sick = instance("sick", "6", "10.0.0.5", &[("tcp", 10090, 80)]);
@@ -158,7 +159,7 @@ const NO_NAME: &str = "NXDomain sidecar.";
 
 #[test]
 fn service_name_resolves_while_the_service_owns_a_port() {
-    let zone = lab();
+    let zone = sample_zone();
     for (name, kind, expected) in [
         ("web.service.sidecar.", A, "192.168.168.168"),
         ("WEB.Service.sidecar.", A, "192.168.168.168"),
@@ -214,8 +215,8 @@ fn starting_service_has_a_name_unless_its_port_is_not_its_own() {
 }
 
 /// Returns the SRV records, by TCP and by UDP, of one instance on this host and one on a peer.
-fn contacts(facts: Facts, access: Access, is_peer_private: bool) -> [Vec<String>; 2] {
-    let mut state = State::new("here", "test");
+fn contacts(facts: ZoneSettings, access: PortAccess, is_peer_private: bool) -> [Vec<String>; 2] {
+    let mut state = CatalogState::new("here", "test");
 
     for (hostname, ip) in [("here", "10.0.0.1"), ("there", "10.0.0.2")] {
         let mut record = instance("web", "1", ip, &[("tcp", 9500, 80), ("udp", 9500, 80)]);
@@ -235,7 +236,7 @@ fn contacts(facts: Facts, access: Access, is_peer_private: bool) -> [Vec<String>
         is_private: facts.is_private,
         ..LocalHost::default()
     });
-    let zone = Zone::new(facts).next(router.follow(state.snapshot()), state.snapshot());
+    let zone = Zone::new(facts).rebuild(router.follow(state.snapshot()), state.snapshot());
     ["_tcp", "_udp"]
         .map(|protocol| resolve(&zone, &format!("_web.{protocol}.service.sidecar."), SRV))
 }
@@ -245,15 +246,15 @@ fn private_and_tunneled_instances_have_the_bind_address() {
     let own = "0 100 80 10-0-0-1.web.instances.service.sidecar.";
     let peer = "0 100 80 10-0-0-2.web.instances.service.sidecar.";
     let proxy = "0 100 9500 192-168-168-168.web.instances.service.sidecar.";
-    let (mut private, mut no_plane) = (facts(), facts());
+    let (mut private, mut no_plane) = (zone_settings(), zone_settings());
     (private.is_private, no_plane.services) = (true, None);
     for (facts, access, is_peer_private, expected) in [
-        (facts(), Access::Public, false, &[own, peer][..]),
-        (facts(), Access::Public, true, &[own, proxy]),
-        (private, Access::Public, false, &[proxy]),
-        (facts(), Access::Tunnel, false, &[proxy]),
-        (facts(), Access::Local, false, &[proxy]),
-        (no_plane, Access::Tunnel, false, &[NO_NAME]),
+        (zone_settings(), PortAccess::Public, false, &[own, peer][..]),
+        (zone_settings(), PortAccess::Public, true, &[own, proxy]),
+        (private, PortAccess::Public, false, &[proxy]),
+        (zone_settings(), PortAccess::Tunnel, false, &[proxy]),
+        (zone_settings(), PortAccess::Local, false, &[proxy]),
+        (no_plane, PortAccess::Tunnel, false, &[NO_NAME]),
     ] {
         let case = format!("{facts:?} {access:?} {is_peer_private}");
         let records = contacts(facts, access, is_peer_private);
@@ -263,7 +264,7 @@ fn private_and_tunneled_instances_have_the_bind_address() {
 
 #[test]
 fn names_have_no_address_without_a_data_plane() {
-    let mut nowhere = facts();
+    let mut nowhere = zone_settings();
     nowhere.services = None;
     let web = instance("web", "1", "10.0.0.1", &[("tcp", 10080, 8001)]);
     let zone = next(&Zone::new(nowhere), &[web]);
@@ -276,7 +277,7 @@ fn names_have_no_address_without_a_data_plane() {
 
 #[test]
 fn srv_records_have_ports_and_weights_of_instances() {
-    let zone = lab();
+    let zone = sample_zone();
     let records = resolve(&zone, "web.instances.service.sidecar.", A);
     assert_eq!(records, ["10.0.0.1", "10.0.0.2"]);
     let records = resolve(&zone, "web.instances.service.sidecar.", AAAA);
@@ -333,7 +334,7 @@ fn srv_records_have_ports_and_weights_of_instances() {
 
 #[test]
 fn zone_has_the_records_that_resolvers_expect() {
-    let zone = lab();
+    let zone = sample_zone();
     for (name, kind, expected) in [
         ("sidecar.", RecordType::NS, "ns.sidecar."),
         ("sidecar.local.", RecordType::NS, "ns.sidecar."),
@@ -354,9 +355,9 @@ fn zone_has_the_records_that_resolvers_expect() {
 
 #[test]
 fn case_of_the_query_name_is_preserved() {
-    let answer = ask(&lab(), "wEb.SERVICE.sideCar.", A);
+    let answer = ask(&sample_zone(), "wEb.SERVICE.sideCar.", A);
     assert!(answer.queries[0].name.eq_case(&answer.answers[0].name));
-    let answer = ask(&lab(), "unKnown.SERVICE.sideCar.", A);
+    let answer = ask(&sample_zone(), "unKnown.SERVICE.sideCar.", A);
     let zone = Name::from_ascii("sideCar.").unwrap();
     assert!(answer.authorities[0].name.eq_case(&zone));
 }
@@ -403,7 +404,7 @@ fn long_answers_are_truncated_by_udp_and_rotated() {
 
 #[test]
 fn invalid_queries_get_their_response_codes() {
-    let zone = lab();
+    let zone = sample_zone();
     let good = question("web.service.sidecar.", A);
     let code = |message: &Message| {
         let (answer, _) = ask_by(Transport::Datagram, &zone, message, 0);

@@ -28,9 +28,9 @@ use hickory_proto::rr::{
 };
 
 use super::{
-    names::named,
+    names::assign_labels,
     record::{Addresses, EncodedRecord},
-    service::{Contact, ServiceEndpoint, ServiceInputs, ServiceRecords},
+    service::{InstanceAddress, ServiceEndpoint, ServiceInputs, ServiceRecords},
 };
 use routes::{Endpoint, Route, Routes, udp_endpoints};
 
@@ -43,7 +43,7 @@ const LABELS_MAX: usize = 5;
 
 /// Settings that do not change while an agent runs.
 #[derive(Debug, Clone)]
-pub struct Facts {
+pub struct ZoneSettings {
     /// TTL of all records, in seconds.
     pub ttl: u32,
     /// Address at which services are reached; `None` without a data plane.
@@ -59,7 +59,7 @@ pub struct Facts {
 /// The DNS zone: all names and their encoded records.
 #[derive(Debug)]
 pub(super) struct Zone {
-    facts: Facts,
+    facts: ZoneSettings,
     services_at: Addresses,
     server_at: Addresses,
     /// Records of the zone itself.
@@ -99,7 +99,7 @@ pub(super) enum Node<'a> {
 }
 
 /// Whether an instance would have records if it were healthy.
-fn has_names(instance: &catalog::Service) -> bool {
+fn has_dns_ports(instance: &catalog::Service) -> bool {
     let mut ports = instance.port_list().iter();
     ports.any(|port| match port.protocol() {
         Some(Protocol::Tcp) => port.service_port != 0,
@@ -135,18 +135,18 @@ fn port_owners<'a>(routes: &'a Routes, snapshot: &'a Snapshot) -> BTreeSet<&'a s
     owners
 }
 
-fn name(text: &str) -> Name {
+fn parse_name(text: &str) -> Name {
     Name::from_ascii(text).expect("invariant: the zone's own names are names")
 }
 
 impl Zone {
     /// A zone without services.
-    pub(super) fn new(facts: Facts) -> Self {
+    pub(super) fn new(facts: ZoneSettings) -> Self {
         Self {
             services_at: Addresses::new(facts.ttl, facts.services),
             server_at: Addresses::new(facts.ttl, [facts.server]),
             soa: soa(facts.ttl, Timestamp::EPOCH),
-            ns: EncodedRecord::new(facts.ttl, RData::NS(NS(name("ns.sidecar.")))),
+            ns: EncodedRecord::new(facts.ttl, RData::NS(NS(parse_name("ns.sidecar.")))),
             services: HashMap::new(),
             nameless: Vec::new(),
             facts,
@@ -156,7 +156,7 @@ impl Zone {
     /// Builds the zone for these routes and the UDP ports in `snapshot`. Reuses the records of
     /// unchanged services.
     #[must_use]
-    pub(super) fn next(&self, routes: &Routes, snapshot: &Snapshot) -> Self {
+    pub(super) fn rebuild(&self, routes: &Routes, snapshot: &Snapshot) -> Self {
         let datagrams = udp_endpoints(snapshot, &routes.excluded, self.facts.one_machine);
         let mut inputs_by_service: BTreeMap<&str, ServiceInputs> = BTreeMap::new();
         let is_direct = |protocol, port, route: &Route, endpoint: &Endpoint| {
@@ -166,11 +166,11 @@ impl Zone {
         for owner in port_owners(routes, snapshot) {
             inputs_by_service.entry(owner).or_default().owns_port = true;
         }
-        for (port, route) in routes.served() {
+        for (port, route) in routes.served_routes() {
             let inputs = inputs_by_service.entry(&route.service).or_default();
             let contacts = route.endpoints.iter().filter_map(|endpoint| {
                 let is_direct = is_direct(Protocol::Tcp, port, route, endpoint);
-                let mut contact = self.contact(port, endpoint, is_direct)?;
+                let mut contact = self.instance_address(port, endpoint, is_direct)?;
                 // Use the announced address, since the client may be outside this host's NAT.
                 if is_direct
                     && *endpoint.hostname == *snapshot.hostname
@@ -188,9 +188,9 @@ impl Zone {
             let relayed = route.endpoints.iter();
             let relayed =
                 relayed.filter(|endpoint| !is_direct(Protocol::Udp, *port, route, endpoint));
-            inputs
-                .udp
-                .extend(relayed.filter_map(|endpoint| self.contact(*port, endpoint, false)));
+            inputs.udp.extend(
+                relayed.filter_map(|endpoint| self.instance_address(*port, endpoint, false)),
+            );
         }
         for (service, endpoints) in &datagrams {
             let inputs = inputs_by_service.entry(service).or_default();
@@ -198,9 +198,9 @@ impl Zone {
                 let host = snapshot.tunnel_hosts.get(&*endpoint.hostname);
                 !self.facts.is_private && !host.is_some_and(|host| host.is_private)
             });
-            inputs
-                .udp
-                .extend(direct.filter_map(|(port, endpoint)| self.contact(*port, endpoint, true)));
+            inputs.udp.extend(
+                direct.filter_map(|(port, endpoint)| self.instance_address(*port, endpoint, true)),
+            );
         }
         let existing = || snapshot.services().filter(|record| !record.is_tombstone());
         let oldest = |name: &str| {
@@ -209,17 +209,17 @@ impl Zone {
             created.min().unwrap_or(Timestamp::EPOCH)
         };
         // A service keeps its label while none of its instances is healthy, as it keeps its ServicePorts.
-        let unhealthy = existing().filter(|service| !service.is_alive() && has_names(service));
+        let unhealthy = existing().filter(|service| !service.is_alive() && has_dns_ports(service));
         let unhealthy = unhealthy.map(|service| service.name.as_str());
         let names: BTreeSet<&str> = inputs_by_service.keys().copied().chain(unhealthy).collect();
-        let names = named(names, oldest);
-        let instances = name("instances.service.sidecar.");
+        let names = assign_labels(names, oldest);
+        let instances = parse_name("instances.service.sidecar.");
         let ttl = self.facts.ttl;
         let services = names.by_label.into_iter().filter_map(|(label, service)| {
             let inputs = inputs_by_service.remove(service)?;
             let key: Box<[u8]> = label.as_bytes().into();
             let before = self.services.get(&key);
-            let service = ServiceRecords::of(&label, &instances, ttl, inputs, before);
+            let service = ServiceRecords::build_or_reuse(&label, &instances, ttl, inputs, before);
             Some((key, service))
         });
         Self {
@@ -235,12 +235,17 @@ impl Zone {
 
     /// Returns the address at which clients reach an endpoint; `None` if that needs a data plane
     /// and this host has none.
-    fn contact(&self, service_port: u16, endpoint: &Endpoint, is_direct: bool) -> Option<Contact> {
+    fn instance_address(
+        &self,
+        service_port: u16,
+        endpoint: &Endpoint,
+        is_direct: bool,
+    ) -> Option<InstanceAddress> {
         let address = match is_direct {
             true => endpoint.address,
             false => (self.facts.services?, service_port).into(),
         };
-        Some(Contact {
+        Some(InstanceAddress {
             service_port,
             address,
             weight: endpoint.weight,
@@ -267,9 +272,9 @@ impl Zone {
         }
         let (apex, node) = match &labels[..count] {
             [b"local", b"sidecar"] => (15, Some(Node::Apex)),
-            [b"local", b"sidecar", rest @ ..] => (15, self.below(rest)),
+            [b"local", b"sidecar", rest @ ..] => (15, self.find_in_service_domain(rest)),
             [b"sidecar"] => (9, Some(Node::Apex)),
-            [b"sidecar", b"service", rest @ ..] => (9, self.below(rest)),
+            [b"sidecar", b"service", rest @ ..] => (9, self.find_in_service_domain(rest)),
             [b"sidecar", b"services"] => (9, Some(Node::Addresses(&self.services_at))),
             [b"sidecar", b"ns"] => (9, Some(Node::Addresses(&self.server_at))),
             [b"sidecar", ..] => (9, None),
@@ -279,7 +284,7 @@ impl Zone {
     }
 
     /// Looks up labels below `service.sidecar`, from right to left.
-    fn below(&self, labels: &[&[u8]]) -> Option<Node<'_>> {
+    fn find_in_service_domain(&self, labels: &[&[u8]]) -> Option<Node<'_>> {
         match labels {
             [] | [b"_tcp" | b"_udp"] => Some(Node::EmptyNonTerminal),
             [b"instances", name] => {
@@ -288,7 +293,7 @@ impl Zone {
                 has_instances.then_some(Node::Addresses(&service.addresses))
             }
             [b"instances", name, address] => {
-                let endpoint = self.service(name)?.address(address)?;
+                let endpoint = self.service(name)?.find_by_address_label(address)?;
                 Some(Node::Address(endpoint))
             }
             [protocol @ (b"_tcp" | b"_udp"), name, port @ ..] => {
@@ -299,7 +304,7 @@ impl Zone {
                 };
                 let port = match port {
                     [] => None,
-                    [port] => Some(service_port(port)?),
+                    [port] => Some(parse_port_label(port)?),
                     _ => return None,
                 };
                 let leads = |endpoint: &ServiceEndpoint| {
@@ -328,7 +333,7 @@ impl Zone {
     }
 }
 
-fn service_port(label: &[u8]) -> Option<u16> {
+fn parse_port_label(label: &[u8]) -> Option<u16> {
     let digits = label.strip_prefix(b"_")?;
     let port = std::str::from_utf8(digits).ok()?;
     port.parse().ok().filter(|port| *port != 0)
@@ -339,7 +344,7 @@ fn soa(ttl: u32, changed: Timestamp) -> EncodedRecord {
     // The serial number only has to grow.
     let seconds = changed.since(Timestamp::EPOCH).as_secs();
     let serial = u32::try_from(seconds & u64::from(u32::MAX)).unwrap_or_default();
-    let (server, mail) = (name("ns.sidecar."), name("hostmaster.sidecar."));
+    let (server, mail) = (parse_name("ns.sidecar."), parse_name("hostmaster.sidecar."));
     let soa = SOA::new(server, mail, serial, REFRESH, RETRY, EXPIRE, ttl);
     EncodedRecord::new(ttl, RData::SOA(soa))
 }

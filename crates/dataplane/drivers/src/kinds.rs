@@ -1,4 +1,4 @@
-//! The values of `SIDECAR_PROXY`. A new data plane is a folder of this crate and a variant of [`Kind`].
+//! The values of `SIDECAR_PROXY`. A new data plane is a folder of this crate and a variant of [`DataPlaneKind`].
 
 use std::{net::IpAddr, path::PathBuf, sync::Arc};
 
@@ -13,7 +13,7 @@ use proxy::plane::{Plane, Planes};
 
 /// The combination of data planes that a host runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum DataPlaneKind {
     /// The built-in proxy alone.
     Builtin,
     /// The kernel, and the built-in proxy for the clients that the kernel does not redirect.
@@ -40,15 +40,15 @@ pub enum BuiltinPorts {
 
 impl BuiltinPorts {
     /// Returns the routes of the built-in proxy.
-    pub fn of(self, routes: &Routes) -> Routes {
+    pub fn select_routes(self, routes: &Routes) -> Routes {
         match self {
             Self::All => routes.clone(),
-            Self::Fallback => routes.fallback(),
+            Self::Fallback => routes.for_builtin_proxy(),
             Self::None => Routes {
                 tunnels: routes.tunnels.clone(),
                 named: routes.named.clone(),
                 scrapes: routes.scrapes.clone(),
-                lasting: routes.lasting.clone(),
+                retained_instances: routes.retained_instances.clone(),
                 former_addresses: routes.former_addresses.clone(),
                 homes: routes.homes.clone(),
                 number: routes.number,
@@ -76,10 +76,10 @@ pub struct Setup<'a> {
     /// Settings of HAProxy.
     pub haproxy: HaproxyConfig,
     /// Source of Envoy's counters.
-    pub envoy_admin: envoy::Admin,
+    pub envoy_admin: envoy::AdminClient,
 }
 
-impl Kind {
+impl DataPlaneKind {
     /// All kinds, in the order in which messages list them.
     pub const ALL: [Self; 5] = [
         Self::Builtin,
@@ -90,7 +90,7 @@ impl Kind {
     ];
 
     /// Returns the kind with this name.
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.name() == name)
     }
 
@@ -106,7 +106,7 @@ impl Kind {
     }
 
     /// Name in log lines.
-    pub fn title(self) -> &'static str {
+    pub fn display_name(self) -> &'static str {
         match self {
             Self::Builtin => "the built-in proxy",
             Self::Kernel => "the kernel and the built-in proxy",

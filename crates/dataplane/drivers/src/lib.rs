@@ -9,6 +9,6 @@ pub mod envoy;
 pub mod haproxy;
 pub mod kernel;
 pub mod kinds;
-pub mod succession;
+pub mod takeover;
 #[cfg(target_os = "linux")]
 pub mod worker;

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, io, net::SocketAddr, time::Duration};
 
 use net::linux::{
     netlink::NetlinkError,
-    sock_diag::{self, Selection},
+    sock_diag::{self, SocketSelection},
 };
 use tokio::net::TcpStream;
 
@@ -26,12 +26,12 @@ const FLIGHT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const INFO: u16 = 2;
 /// Selects TCP sockets in `TCP_ESTABLISHED` and `TCP_CLOSE_WAIT`, with the `INET_DIAG_INFO`
 /// attribute.
-const OPEN: Selection = (6, 1 << (INFO - 1), 1 << 1 | 1 << 8);
+const OPEN_SOCKETS: SocketSelection = (6, 1 << (INFO - 1), 1 << 1 | 1 << 8);
 
 /// Completes when the peer of a connection of this network namespace does not acknowledge data.
 pub(crate) async fn wait_for_loss(stream: &TcpStream) {
     loop {
-        match read(stream) {
+        match read_acks(stream) {
             Ok(Some(seen)) if seen.are_missing() => return,
             Ok(_) => {}
             Err(error) => tracing::debug!(%error, "cannot read the state of a connection"),
@@ -44,7 +44,7 @@ pub(crate) async fn wait_for_loss(stream: &TcpStream) {
 /// `true` in the second case.
 pub(crate) async fn are_overdue(stream: &TcpStream) -> bool {
     loop {
-        match read(stream) {
+        match read_acks(stream) {
             Ok(Some(seen)) if seen.retransmissions > 0 => return true,
             Ok(Some(seen)) if seen.in_flight > 0 => tokio::time::sleep(FLIGHT_CHECK_INTERVAL).await,
             _ => return false,
@@ -58,18 +58,18 @@ pub(crate) async fn are_overdue(stream: &TcpStream) -> bool {
 /// When the sock_diag query fails.
 pub fn lost_peers() -> Result<BTreeSet<SocketAddr>, NetlinkError> {
     let mut lost = BTreeSet::new();
-    sock_diag::list(OPEN, &[], |message| {
-        if Acknowledgements::of(message).is_some_and(Acknowledgements::are_missing) {
+    sock_diag::list(OPEN_SOCKETS, &[], |message| {
+        if Acknowledgements::parse(message).is_some_and(Acknowledgements::are_missing) {
             lost.extend(sock_diag::peer(message));
         }
     })?;
     Ok(lost)
 }
 
-fn read(stream: &TcpStream) -> io::Result<Option<Acknowledgements>> {
+fn read_acks(stream: &TcpStream) -> io::Result<Option<Acknowledgements>> {
     let mut seen = None;
-    let take = |message: &[u8]| seen = Acknowledgements::of(message);
-    sock_diag::describe(OPEN, stream, take)?;
+    let take = |message: &[u8]| seen = Acknowledgements::parse(message);
+    sock_diag::describe(OPEN_SOCKETS, stream, take)?;
     Ok(seen)
 }
 
@@ -86,7 +86,7 @@ struct Acknowledgements {
 
 impl Acknowledgements {
     /// Reads `tcpi_retransmits`, `tcpi_probes`, `tcpi_unacked` and `tcpi_last_ack_recv`.
-    fn of(message: &[u8]) -> Option<Self> {
+    fn parse(message: &[u8]) -> Option<Self> {
         let info = sock_diag::attributes(message)?.value(INFO)?;
         let silence = u32::from_ne_bytes(info.get(56..60)?.try_into().ok()?);
         Some(Self {
@@ -120,10 +120,10 @@ mod tests {
             socket.bind_device(interface).unwrap();
             let mut client = socket.connect(peer).await.unwrap();
             client.write_all(b"x").await.unwrap();
-            let seen = read(&client).unwrap().expect("the connection is open");
+            let seen = read_acks(&client).unwrap().expect("the connection is open");
             assert!(seen.silence < SILENCE_MAX, "{seen:?}");
             client.shutdown().await.unwrap();
-            assert!(read(&client).unwrap().is_some(), "half of it is open");
+            assert!(read_acks(&client).unwrap().is_some(), "half of it is open");
             assert!(!lost_peers().unwrap().contains(&peer));
         }
     }

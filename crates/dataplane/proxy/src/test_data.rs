@@ -7,25 +7,27 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{Access, Author, Now, Port, ProxyMode, Service, Snapshot, State, Status, Upkeep};
+use catalog::{
+    Author, CatalogState, ExpiryPolicy, Now, Port, PortAccess, ProxyMode, Service, Snapshot, Status,
+};
 use routes::{Endpoint, Route, Routes};
 
 /// Timeout of each step, far longer than any of them takes; reached only when something hangs.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[track_caller]
 pub fn assert_contains(text: &str, part: &str) {
     assert!(text.contains(part), "no {part:?} in {text:?}");
 }
 
-pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    let outcome = tokio::time::timeout(PATIENCE, future).await;
+pub async fn within_timeout<T>(what: &str, future: impl Future<Output = T>) -> T {
+    let outcome = tokio::time::timeout(STEP_TIMEOUT, future).await;
     outcome.unwrap_or_else(|_| panic!("timeout while waiting for {what}"))
 }
 
 /// Polls a condition that has no notification.
 pub async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + STEP_TIMEOUT;
     while !holds() {
         assert!(
             Instant::now() < deadline,
@@ -84,7 +86,7 @@ pub fn service(host: &str, id: &str, name: &str, ports: &[(u16, u16)]) -> Servic
         port,
         service_port,
         ip: "10.0.0.1".into(),
-        access: Access::Public,
+        access: PortAccess::Public,
         claim_state: catalog::ClaimState::Holding,
     };
     Service {
@@ -98,16 +100,16 @@ pub fn service(host: &str, id: &str, name: &str, ports: &[(u16, u16)]) -> Servic
         proxy_mode: "http".into(),
         weight: None,
         locality: None,
-        traits: catalog::Traits::default(),
+        traits: catalog::Tags::default(),
         status: Status::Alive,
     }
 }
 
 /// The catalog of the host `here`, with the hosts of these instances as members.
 pub fn snapshot(services: impl IntoIterator<Item = Service>) -> Snapshot {
-    let mut state = State::new("here", "test");
+    let mut state = CatalogState::new("here", "test");
     for service in services {
-        state.member_up(&service.hostname, Upkeep::Membership, now());
+        state.member_up(&service.hostname, ExpiryPolicy::Membership, now());
         state.apply(service, Author::Own, now()).unwrap();
     }
     state.snapshot().clone()

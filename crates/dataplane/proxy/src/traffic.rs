@@ -14,9 +14,9 @@ pub struct Traffic {
     /// Traffic by ServicePort.
     pub ports: BTreeMap<u16, PortTraffic>,
     /// The ports of stand-ins, each with the name of its service.
-    pub named: Vec<(String, PortKey, PortTraffic)>,
+    pub stand_in_ports: Vec<(String, PortKey, PortTraffic)>,
     /// Human-readable reason why counters are missing; `None` if there are counters.
-    pub trouble: Option<String>,
+    pub error: Option<String>,
 }
 
 /// Traffic of one ServicePort. Values that a data plane does not report are `None`.

@@ -18,7 +18,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[cfg_attr(
     not(target_os = "linux"),
@@ -44,7 +44,7 @@ async fn proxy_without_free_descriptors_waits_and_then_serves() {
         let mut ports = status.ports.values();
         ports.any(|port| port.listen == ListenState::Listening)
     });
-    drop(timeout(PATIENCE, listening).await.unwrap().unwrap());
+    drop(timeout(STEP_TIMEOUT, listening).await.unwrap().unwrap());
 
     let (current, maximum) = (Some(128), Some(128));
     setrlimit(Resource::Nofile, Rlimit { current, maximum }).unwrap();
@@ -59,7 +59,7 @@ async fn proxy_without_free_descriptors_waits_and_then_serves() {
     client.write_all(b"patience").await.unwrap();
     let start = Instant::now();
     let failing = status_rx.wait_for(|status| status.accept_failures >= 5);
-    let status = timeout(PATIENCE, failing).await.unwrap();
+    let status = timeout(STEP_TIMEOUT, failing).await.unwrap();
     let failures = status.unwrap().accept_failures;
     let most = start.elapsed().as_millis() / 50 + 2;
     assert!(
@@ -68,12 +68,15 @@ async fn proxy_without_free_descriptors_waits_and_then_serves() {
     );
 
     files.clear();
-    let (mut served, _) = timeout(PATIENCE, server.accept()).await.unwrap().unwrap();
-    let received = timeout(PATIENCE, served.read_u64()).await.unwrap();
+    let (mut served, _) = timeout(STEP_TIMEOUT, server.accept())
+        .await
+        .unwrap()
+        .unwrap();
+    let received = timeout(STEP_TIMEOUT, served.read_u64()).await.unwrap();
     assert_eq!(&received.unwrap().to_be_bytes(), b"patience");
     drop((client, served));
     shutdown.cancel();
-    timeout(PATIENCE, plane).await.unwrap().unwrap();
+    timeout(STEP_TIMEOUT, plane).await.unwrap().unwrap();
 }
 
 fn view(address: SocketAddr, port: u16) -> Arc<View> {
@@ -92,7 +95,7 @@ fn view(address: SocketAddr, port: u16) -> Arc<View> {
         ..Route::default()
     };
     let by_port = [(port, Arc::new(route))].into();
-    View::of_routes(Routes {
+    View::from_routes(Routes {
         by_port,
         ..Routes::default()
     })

@@ -15,7 +15,7 @@ impl Console {
     pub fn warn(self, problems: impl IntoIterator<Item = Problem>) {
         problems
             .into_iter()
-            .map(Problem::demoted)
+            .map(Problem::into_warning)
             .for_each(self.problem);
     }
 

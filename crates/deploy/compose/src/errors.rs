@@ -8,7 +8,7 @@ use problem::{Error, Problem};
 const SOCKET_DENIED: &str = "permission denied while trying to connect to the docker";
 const DAEMON_DOWN: &str = "Cannot connect to the Docker daemon";
 /// Compose error phrases that are followed by a quoted env file line, which may contain a secret.
-const QUOTATIONS: [&str; 3] = [
+const QUOTE_MARKERS: [&str; 3] = [
     " in variable name",
     "unterminated quoted value",
     "Invalid template",
@@ -21,13 +21,13 @@ pub trait Context<T> {
 
 impl<T> Context<T> for Result<T, EngineError> {
     fn context(self, what: impl AsRef<str>) -> Result<T, Error> {
-        self.map_err(|error| program_error(what.as_ref(), &cause_of(&error)))
+        self.map_err(|error| command_error(what.as_ref(), &describe_engine_error(&error)))
     }
 }
 
 /// Formats a Docker error with the daemon's full message, which often ends with the reason, and
 /// without the request path.
-pub(crate) fn cause_of(error: &EngineError) -> String {
+pub(crate) fn describe_engine_error(error: &EngineError) -> String {
     let (message, status) = match error {
         EngineError::NotFound { message, .. } => (message, 404),
         EngineError::Status {
@@ -42,7 +42,7 @@ pub(crate) fn cause_of(error: &EngineError) -> String {
 }
 
 /// Builds the error for a failed `docker` or Compose command that printed `cause`.
-pub(crate) fn program_error(what: &str, cause: &str) -> Error {
+pub(crate) fn command_error(what: &str, cause: &str) -> Error {
     let problem = Problem::failed("compose", what);
     // Replace Docker's message: it quotes the whole request, which would bury the fix.
     if cause.to_lowercase().contains(SOCKET_DENIED) {
@@ -52,7 +52,7 @@ pub(crate) fn program_error(what: &str, cause: &str) -> Error {
     if cause.contains(DAEMON_DOWN) {
         return Error::from(problem.because(cause).fix("start Docker on the host"));
     }
-    let quotation = QUOTATIONS
+    let quotation = QUOTE_MARKERS
         .iter()
         .find_map(|words| Some(cause.find(words)? + words.len()));
     Error::from(problem.because(&cause[..quotation.unwrap_or(cause.len())]))
@@ -65,7 +65,7 @@ mod tests {
     #[test]
     fn only_a_denied_socket_gets_the_hint_at_sudo() {
         let advises_sudo = |cause: &str| {
-            program_error("cannot list the containers", cause)
+            command_error("cannot list the containers", cause)
                 .problem
                 .advice()
                 .contains("sudo")

@@ -8,13 +8,13 @@ use problem::{Error, Problem, Severity};
 use crate::{
     console::Console,
     data::{
-        hazards::{NewTarget, redirected},
-        local::{may_have_data, present_records},
+        hazards::{NewTarget, redirect_target},
+        local::{current_records, may_have_data},
     },
     engine::{image, volumes::has_files_in},
     options::DeployOptions,
     plan::Plan,
-    project::{Files, MountRecord, Project, container::path_variables},
+    project::{FileState, MountRecord, Project, container::path_variables},
     rules::{FailedCheck, data::redirected_by_image},
 };
 
@@ -82,7 +82,7 @@ async fn check(docker: &DockerClient, plan: &Plan<'_>, name: &str) -> Option<Fai
     let has_files = async |path: &str| has_files_at(docker, plan, &container.records, path).await;
     // A change of volume is covered by the other data checks.
     let keeps_data = |record: &&MountRecord| {
-        project.scan.of(Some(&record.source)).files == Files::Data
+        project.scan.contents_of(Some(&record.source)).files == FileState::Data
             && project.next_source(name, record).as_ref() == Some(&record.source)
     };
     for (variable, new) in image_variables(docker, project, name).await {
@@ -94,15 +94,16 @@ async fn check(docker: &DockerClient, plan: &Plan<'_>, name: &str) -> Option<Fai
             continue;
         };
         let mut records = container.records.iter().filter(keeps_data);
-        let is_migrated = match records.find_map(|record| redirected(service, record, old, &new)) {
-            None => continue,
-            // Files in the new directory suggest a migration such as `pg_upgrade`, unless it is a
-            // parent of the old one.
-            Some(NewTarget::Sibling(path)) => {
-                !Path::new(old).starts_with(&path) && has_files(&path.to_string_lossy()).await
-            }
-            Some(NewTarget::OutsideOfMount) => false,
-        };
+        let is_migrated =
+            match records.find_map(|record| redirect_target(service, record, old, &new)) {
+                None => continue,
+                // Files in the new directory suggest a migration such as `pg_upgrade`, unless it is a
+                // parent of the old one.
+                Some(NewTarget::Sibling(path)) => {
+                    !Path::new(old).starts_with(&path) && has_files(&path.to_string_lossy()).await
+                }
+                Some(NewTarget::OutsideOfMount) => false,
+            };
         if has_files(old).await {
             let mut check = redirected_by_image(name, &variable, old, &new, plan.advice());
             if is_migrated {
@@ -128,10 +129,10 @@ async fn unverified_path(
     plan: &Plan<'_>,
     name: &str,
 ) -> Option<FailedCheck> {
-    let records = present_records(plan, name);
-    let filled = records
-        .iter()
-        .find(|record| plan.project.scan.of(Some(&record.source)).files == Files::Data)?;
+    let records = current_records(plan, name);
+    let filled = records.iter().find(|record| {
+        plan.project.scan.contents_of(Some(&record.source)).files == FileState::Data
+    })?;
     let mut variables = data_variables(docker, plan.project, name).await;
     // Any other value may be an unrelated path, or a secret that begins with a slash.
     variables.retain(|(variable, path)| {
@@ -170,9 +171,14 @@ async fn has_files_at(
         return false;
     };
     // Mounting a missing source would create it.
-    if !plan.project.scan.of(Some(&innermost.source)).is_filled() {
+    if !plan
+        .project
+        .scan
+        .contents_of(Some(&innermost.source))
+        .is_filled()
+    {
         return false;
     }
-    image::provide(docker).await.is_err()
+    image::ensure_exists(docker).await.is_err()
         || has_files_in(docker, &innermost.source, rest).await != Ok(false)
 }

@@ -6,10 +6,10 @@ use problem::Error;
 use sys::text::suggest::similar;
 
 use crate::{
+    compose_cli::OutputCache,
     console::Console,
     options::{DeployOptions, Stage},
     plan::Placement,
-    programs::Answers,
     project::Project,
 };
 
@@ -23,7 +23,7 @@ pub struct Invocation {
     pub env_files: Vec<PathBuf>,
     pub options: DeployOptions,
     /// Cached Compose output, shared with the earlier stages.
-    pub answers: Rc<RefCell<Answers>>,
+    pub answers: Rc<RefCell<OutputCache>>,
 }
 
 /// The services that are to run on this host.
@@ -39,7 +39,7 @@ pub enum Requested {
 
 impl Invocation {
     /// An invocation with no arguments except `--project-name`.
-    pub fn named(project: &str) -> Self {
+    pub fn for_project(project: &str) -> Self {
         Self {
             project_name: Some(project.to_owned()),
             ..Self::default()
@@ -60,7 +60,7 @@ impl Invocation {
     }
 
     /// Returns the services that the user wants on this host.
-    pub(super) fn chosen(
+    pub(super) fn selected_services(
         &self,
         project: &Project,
         previous: Option<&Placement>,
@@ -76,12 +76,15 @@ impl Invocation {
                 .collect());
         }
         if let Requested::Named(names) = &self.services {
-            return names.iter().map(|word| known(project, word)).collect();
+            return names
+                .iter()
+                .map(|word| resolve_service_name(project, word))
+                .collect();
         }
         let previous = previous.ok_or_else(|| {
             Error::usage(format!(
                 "pass the services to run on this host as arguments; {}",
-                expected(project)
+                describe_services(project)
             ))
         })?;
         let (kept, gone): (BTreeSet<_>, BTreeSet<_>) = previous
@@ -115,7 +118,7 @@ impl Invocation {
         previous: Option<&Placement>,
     ) -> Result<BTreeSet<String>, Error> {
         let unlabelled = |word: &String| {
-            let name = known(project, word)?;
+            let name = resolve_service_name(project, word)?;
             match project.services[&name].label("ProxyMode") {
                 None | Some("http") => Ok(name),
                 Some(mode) => Err(Error::usage(format!(
@@ -140,7 +143,7 @@ impl Invocation {
 }
 
 /// Resolves an argument to a service name. The `project/` prefix is optional.
-fn known(project: &Project, word: &str) -> Result<String, Error> {
+fn resolve_service_name(project: &Project, word: &str) -> Result<String, Error> {
     let name = word
         .strip_prefix(&format!("{}/", project.name))
         .unwrap_or(word);
@@ -150,11 +153,11 @@ fn known(project: &Project, word: &str) -> Result<String, Error> {
     let names = Vec::from_iter(project.service_names());
     Err(Error::usage(match similar(name, &names).first() {
         Some(meant) => format!("unknown service {word:?}; did you mean {meant}?"),
-        None => format!("unknown service {word:?}; {}", expected(project)),
+        None => format!("unknown service {word:?}; {}", describe_services(project)),
     }))
 }
 
-fn expected(project: &Project) -> String {
+fn describe_services(project: &Project) -> String {
     let names = Vec::from_iter(project.service_names());
     format!("project {} has {}", project.name, names.join(", "))
 }

@@ -1,7 +1,7 @@
 //! Runs one host's part of a Compose project. An override file makes Compose start some services
 //! here, and stand-ins for the others.
 //!
-//! `preparation` collects facts from Compose (`programs`) and Docker (`engine`); their types are in
+//! `preparation` collects facts from Compose (`compose_cli`) and Docker (`engine`); their types are in
 //! `project`. The decisions do no I/O: `plan` gives each service its role, `preflight` rejects
 //! plans that cannot work or would lose `data`, and `override_file` renders the result. `deploy`
 //! applies that file without downtime.
@@ -13,6 +13,8 @@ pub mod options;
 pub mod output;
 pub mod rules;
 
+#[cfg(target_os = "linux")]
+pub mod compose_cli;
 #[cfg(target_os = "linux")]
 pub mod console;
 #[cfg(target_os = "linux")]
@@ -37,8 +39,6 @@ pub mod plan;
 pub mod preflight;
 #[cfg(target_os = "linux")]
 pub mod preparation;
-#[cfg(target_os = "linux")]
-pub mod programs;
 #[cfg(target_os = "linux")]
 pub mod project;
 #[cfg(target_os = "linux")]

@@ -6,17 +6,17 @@ use api_types::Mode;
 use catalog::ProxyMode;
 use discovery::docker::project::{DIRECT, INGRESS};
 use problem::{Problem, printable};
-use sys::text::some_of;
+use sys::text::format_list;
 
 use crate::{
     data::{
         homes::new_homes,
-        local::{empty_mount, has_files, relocates},
+        local::{changes_data_source, empty_mount, has_files},
     },
     deploy::{Changes, Release, release::services_of},
     engine::image,
     override_file::{
-        renewal::{keeps_earlier_image, outdated_stand_ins},
+        renewal::{keeps_older_image, outdated_stand_ins},
         unmanaged,
     },
     plan::{Drawback, Plan, differences},
@@ -46,7 +46,7 @@ impl fmt::Display for Note {
 
 /// Lists the effects of a plan that a user might not expect. `compose` is the Compose command
 /// prefix to use in hints.
-pub fn all(plan: &Plan<'_>, compose: &str) -> Vec<String> {
+pub fn plan_notes(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     let mut notes = vec![String::new()];
     for name in plan.local.iter().filter(|name| plan.is_active(name)) {
         notes.extend(notes_on_local(plan, name, compose));
@@ -64,13 +64,13 @@ pub fn all(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     if !leaving.is_empty() {
         notes.push(format!(
             "This host no longer runs {}, which you left out of the arguments.",
-            some_of(leaving)
+            format_list(leaving)
         ));
     }
     notes.extend(notes_on_profiles(plan));
     notes.extend(notes_on_sources(plan, &(&plan.local | &plan.tools)));
     notes.extend(differences::notes(plan));
-    if keeps_earlier_image(plan) {
+    if keeps_older_image(plan) {
         notes.push(format!(
             "Sidecar's helper containers need the image {}. If `docker system prune -a` removes \
              it, run this command again.",
@@ -109,8 +109,8 @@ pub fn all(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     }
     // Skip this note if there is a warning about another project, since it could lead the user to
     // start a second database.
-    if !awaited.is_empty() && unmanaged::other_projects(plan).is_empty() {
-        let awaited = some_of(awaited);
+    if !awaited.is_empty() && unmanaged::similar_project_warnings(plan).is_empty() {
+        let awaited = format_list(awaited);
         let unseen = if plan.cluster.is_guest {
             ", or your invitation does not include it"
         } else {
@@ -121,12 +121,12 @@ pub fn all(plan: &Plan<'_>, compose: &str) -> Vec<String> {
              `condition: service_healthy` keep waiting."
         ));
     }
-    let notes = notes.iter().map(|note| printable::message(note));
-    notes.chain(cautions(plan)).collect()
+    let notes = notes.iter().map(|note| printable::escape_message(note));
+    notes.chain(recurring_notes(plan)).collect()
 }
 
 /// Returns the notes that can arise even when the placement is unchanged.
-pub fn cautions(plan: &Plan<'_>) -> Vec<String> {
+pub fn recurring_notes(plan: &Plan<'_>) -> Vec<String> {
     let modes = plan
         .local
         .iter()
@@ -138,7 +138,7 @@ pub fn cautions(plan: &Plan<'_>) -> Vec<String> {
         .chain(notes_on_homes(plan))
         .chain(notes_on_recreation(plan));
     notes
-        .map(|note| printable::message(&note.to_string()))
+        .map(|note| printable::escape_message(&note.to_string()))
         .collect()
 }
 
@@ -167,7 +167,7 @@ pub fn for_up(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpNotes {
     warnings.extend(note_on_outdated_stand_ins(plan));
     for (name, drawback) in plan.recreated.iter().filter(|(name, _)| is_deployed(name)) {
         let note = note_on_recreation(plan, name, drawback.as_ref()).map(Note::into_text);
-        if relocates(plan, name) {
+        if changes_data_source(plan, name) {
             warnings.extend(note);
         } else if drawback.is_some() {
             // Without a drawback, the user has changed the service, and expects a new container.
@@ -212,7 +212,7 @@ fn notes_on_new_settings(plan: &Plan<'_>) -> Vec<String> {
 }
 
 fn note_on_trusted_proxy(plan: &Plan<'_>, name: &str) -> Option<String> {
-    differences::trusted_proxy(plan, name).filter(|_| plan.lasting(name).is_none())
+    differences::trusted_proxy_note(plan, name).filter(|_| plan.retained_container(name).is_none())
 }
 
 fn note_on_hidden(plan: &Plan<'_>, name: &str) -> Option<String> {
@@ -224,7 +224,7 @@ fn note_on_hidden(plan: &Plan<'_>, name: &str) -> Option<String> {
 fn note_on_empty_home(plan: &Plan<'_>, name: &str) -> Option<Note> {
     plan.home(name)
         .filter(|home| home.host == plan.cluster.hostname)?;
-    let mount = empty_mount(plan, name)?.title();
+    let mount = empty_mount(plan, name)?.display_name();
     let effect = if has_files(plan, name) {
         ""
     } else {
@@ -245,7 +245,7 @@ fn note_on_outdated_stand_ins(plan: &Plan<'_>) -> Option<String> {
             "These stand-ins (sidecar's forwarding containers) are outdated, and may stop before \
              their clients at shutdown: {}. Use --renew-stand-ins to replace them, which closes \
              their open connections.",
-            some_of(names)
+            format_list(names)
         )
     })
 }
@@ -258,14 +258,14 @@ fn gets_ingress(plan: &Plan<'_>, name: &str) -> bool {
 fn note_on_mode(plan: &Plan<'_>, name: &str) -> Option<String> {
     let is_http = plan.placement.http.contains(name);
     let others = plan
-        .elsewhere(name)
+        .remote_instances(name)
         .filter(|other| !other.down && (other.mode == Mode::Http) != is_http);
     let hosts = BTreeSet::from_iter(others.map(|other| &other.hostname));
     let is_labelled = plan.project.services[name].label("ProxyMode").is_some();
     if hosts.is_empty() || is_labelled || plan.cluster.is_guest {
         return None;
     }
-    let hosts = some_of(hosts);
+    let hosts = format_list(hosts);
     let lacking = if is_http {
         &hosts
     } else {
@@ -277,7 +277,7 @@ fn note_on_mode(plan: &Plan<'_>, name: &str) -> Option<String> {
     ))
 }
 
-fn explained(drawback: &Drawback) -> String {
+fn describe_drawback(drawback: &Drawback) -> String {
     match drawback {
         Drawback::WrongLink(host) => {
             format!("the hostname {host} now refers to a different service")
@@ -312,8 +312,8 @@ fn notes_on_recreation(plan: &Plan<'_>) -> Vec<Note> {
 }
 
 fn note_on_recreation(plan: &Plan<'_>, name: &str, drawback: Option<&Drawback>) -> Option<Note> {
-    let reason = drawback.map(explained);
-    if relocates(plan, name) {
+    let reason = drawback.map(describe_drawback);
+    if changes_data_source(plan, name) {
         return Some(Note::Warning(format!(
             "Compose recreates {name} with a different volume or bind mount for its data. The \
                  old one is not deleted."
@@ -341,7 +341,7 @@ fn note_on_drawback(name: &str, drawback: &Drawback) -> String {
     };
     format!(
         "{name} keeps its container, although {}. {remedy}.",
-        explained(drawback)
+        describe_drawback(drawback)
     )
 }
 
@@ -370,7 +370,7 @@ fn notes_on_profiles(plan: &Plan<'_>) -> Vec<String> {
         notes.push(format!(
             "These services start only with `docker compose run`: {}. If one should keep running, \
              add it to the arguments on its host, and then run this command again on this host.",
-            some_of(&plan.tools)
+            format_list(&plan.tools)
         ));
     }
     notes
@@ -387,7 +387,7 @@ fn notes_on_sources(plan: &Plan<'_>, users: &BTreeSet<&str>) -> Vec<String> {
                 notes.push(format!(
                     "{name} does not share {} with {other}. If it uses those files, run both on \
                      one host.",
-                    mount.title()
+                    mount.display_name()
                 ));
             }
         }
@@ -430,7 +430,7 @@ fn notes_on_local(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<String> {
         notes.push(format!(
             "{name} is a job: it runs on each host that needs it, one host at a time. If it waits \
              or does not start, see `{compose} logs {}`.",
-            plan.lock_of(name)
+            plan.lock_name(name)
         ));
     } else if plan.project.is_job(name) {
         let reason = match plan.cluster.is_guest {
@@ -441,14 +441,14 @@ fn notes_on_local(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<String> {
             "{name} is a job, and may run on another host at the same time: {reason}."
         ));
     }
-    // The note on a new ingress comes from `cautions`.
+    // The note on a new ingress comes from `recurring_notes`.
     if !gets_ingress(plan, name) {
         notes.extend(note_on_ingress(plan, name));
     }
     if let Some(label) = service.label("ServiceName") {
         notes.push(format!(
             "{name} is known as {} in the cluster; its label ServiceName={label} is ignored.",
-            plan.project.qualified(name)
+            plan.project.qualified_name(name)
         ));
     }
     if plan.placement.copies.contains(name) {
@@ -546,14 +546,14 @@ pub(crate) fn note_on_ingress(plan: &Plan<'_>, name: &str) -> Option<String> {
     Some(format!(
         "{} publishes the ports of {name}, so {name} sees all connections come from a private \
          address of its host. {address}.",
-        plan.ingress_of(name)
+        plan.ingress_name(name)
     ))
 }
 
 /// Warns about variables or an image that the service's current container has and its successor
 /// would lose. Plain Compose may have taken them from a shell, so for its containers every change
 /// counts. Also covers a service that moves to another host.
-pub fn lost_values(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+pub fn lost_values_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let (service, container) = (&plan.project.services[name], plan.service_container(name)?);
     let mut lost = Vec::new();
     for (variable, value) in &service.environment {

@@ -3,7 +3,7 @@
 //!
 //! | line | meaning |
 //! |---|---|
-//! | `✓   1.2 s  web: wait until healthy` | a step, with its [`Sign`] |
+//! | `✓   1.2 s  web: wait until healthy` | a step, with its [`StepStatus`] |
 //! | `! …` | the user may need to act |
 //! | `· …` | a routine fact |
 
@@ -28,7 +28,7 @@ pub const NO_REQUESTS: &str = "no requests seen";
 pub const STAND_IN: &str = "stand-in";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sign {
+pub enum StepStatus {
     Running,
     Done,
     Failed,
@@ -36,7 +36,7 @@ pub enum Sign {
     Inconclusive,
 }
 
-impl Sign {
+impl StepStatus {
     const ALL: [Self; 4] = [Self::Running, Self::Done, Self::Failed, Self::Inconclusive];
 
     pub fn as_str(self) -> &'static str {
@@ -52,7 +52,7 @@ impl Sign {
 /// A line about a step of some services.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StepLine<'a> {
-    pub sign: Sign,
+    pub sign: StepStatus,
     pub time: Duration,
     /// The services, separated by commas.
     pub subject: &'a str,
@@ -66,7 +66,9 @@ impl<'a> StepLine<'a> {
         let (seconds, rest) = rest.trim_start().split_once(" s  ")?;
         let (subject, text) = rest.split_once(": ")?;
         Some(Self {
-            sign: Sign::ALL.into_iter().find(|known| known.as_str() == sign)?,
+            sign: StepStatus::ALL
+                .into_iter()
+                .find(|known| known.as_str() == sign)?,
             time: Duration::try_from_secs_f64(seconds.parse().ok()?).ok()?,
             subject,
             text,
@@ -78,11 +80,11 @@ impl<'a> StepLine<'a> {
     }
 }
 
-pub fn step(sign: Sign, time: Duration, text: &str) -> String {
+pub fn format_step(sign: StepStatus, time: Duration, text: &str) -> String {
     format!("{} {:5.1} s  {text}", sign.as_str(), time.as_secs_f64())
 }
 
-pub fn note(text: &str) -> String {
+pub fn format_note(text: &str) -> String {
     format!("{NOTE}{text}")
 }
 
@@ -120,9 +122,9 @@ mod tests {
 
     #[test]
     fn step_is_read_back() {
-        for sign in Sign::ALL {
+        for sign in StepStatus::ALL {
             let time = Duration::from_millis(123_500);
-            let line = step(sign, time, "api, web: wait until healthy: it is paused");
+            let line = format_step(sign, time, "api, web: wait until healthy: it is paused");
             let (subject, text) = ("api, web", "wait until healthy: it is paused");
             assert_eq!(
                 StepLine::parse(&line),

@@ -6,16 +6,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use discovery::{
     docker::project::{DIRECT, INGRESS},
-    parse_switch,
+    parse_bool,
 };
 use problem::{Error, Problem};
-use sys::text::some_of;
+use sys::text::format_list;
 
 use crate::{
-    data::{hazards, refusals},
+    data::{hazard_errors, hazards},
     plan::{Plan, links::links},
     project::LocalContainer,
-    rules::{Code, Copying, FailedCheck, HostFacts, data},
+    rules::{CheckCode, CopyMode, FailedCheck, HostFacts, data},
 };
 
 const PART: &str = "compose";
@@ -24,21 +24,21 @@ const NO_SUBJECTS: [&str; 0] = [];
 /// Runs all preflight checks. `containers` excludes those that are removed before any service
 /// starts.
 pub fn failed_checks<'a>(plan: &Plan<'a>, containers: &'a [LocalContainer]) -> Vec<FailedCheck> {
-    let mut failed_checks = Vec::from_iter(unfit_agent(plan));
-    failed_checks.extend(rootless_engine(plan));
-    failed_checks.extend(name_conflict(plan));
-    failed_checks.extend(unseen_project(plan));
+    let mut failed_checks = Vec::from_iter(check_agent(plan));
+    failed_checks.extend(check_rootless_engine(plan));
+    failed_checks.extend(check_name_conflict(plan));
+    failed_checks.extend(check_project_visible(plan));
     for name in plan.names() {
         let is_moving = plan.stage.iter().any(|stage| stage.moving.contains(name));
         let copying = if is_moving {
-            Copying::Planned
+            CopyMode::Planned
         } else {
-            Copying::No
+            CopyMode::No
         };
         let facts = data_facts(plan, name, containers);
         failed_checks.extend(data::apply(name, &[facts], copying, plan.advice()).failed_checks);
     }
-    failed_checks.extend(separations(plan));
+    failed_checks.extend(check_colocation(plan));
     failed_checks
 }
 
@@ -49,18 +49,20 @@ pub(crate) fn data_facts<'a>(
 ) -> HostFacts<'a> {
     let hazards = hazards::find(plan, name, containers).into_iter();
     HostFacts {
-        title: &plan.cluster.hostname,
+        display_name: &plan.cluster.hostname,
         member: &plan.cluster.hostname,
         data: hazards::data_state(plan, name),
         home: plan.home(name).map(|home| &*home.host),
 
         is_placed: plan.previous.services.contains(name),
         is_target: plan.local.contains(name),
-        risks: Vec::from_iter(hazards.map(|hazard| refusals::of_hazard(plan, name, hazard))),
+        risks: Vec::from_iter(
+            hazards.map(|hazard| hazard_errors::hazard_to_check(plan, name, hazard)),
+        ),
     }
 }
 
-fn unfit_agent(plan: &Plan<'_>) -> Option<FailedCheck> {
+fn check_agent(plan: &Plan<'_>) -> Option<FailedCheck> {
     let status = &plan.cluster.status;
     if status.encrypted == Some(false) {
         let problem = Problem::failed(PART, "the agent has no gossip key")
@@ -69,7 +71,7 @@ fn unfit_agent(plan: &Plan<'_>) -> Option<FailedCheck> {
                 "run `sudo sidecar invite` on one host, and paste its output into `sudo sidecar \
                  join` on the others",
             );
-        let check = FailedCheck::new(Code::NoGossipKey, NO_SUBJECTS, problem);
+        let check = FailedCheck::new(CheckCode::NoGossipKey, NO_SUBJECTS, problem);
         // `sidecar up` gives the hosts a key before its first stage.
         return plan.stage.is_none().then_some(check);
     }
@@ -79,13 +81,13 @@ fn unfit_agent(plan: &Plan<'_>) -> Option<FailedCheck> {
         let problem = Problem::failed(PART, what)
             .because(format!("it is waiting for: {}", status.awaited.join(", ")))
             .fix("try again in a few seconds");
-        FailedCheck::new(Code::AgentNotReady, NO_SUBJECTS, problem)
+        FailedCheck::new(CheckCode::AgentNotReady, NO_SUBJECTS, problem)
     })
 }
 
 /// Fails if another project in the cluster has the same name. Skipped once this host has joined the
 /// project, so that the Compose file can change.
-fn name_conflict(plan: &Plan<'_>) -> Option<FailedCheck> {
+fn check_name_conflict(plan: &Plan<'_>) -> Option<FailedCheck> {
     let project = plan.project;
     if plan.previous.project == project.name {
         return None;
@@ -120,16 +122,16 @@ fn name_conflict(plan: &Plan<'_>) -> Option<FailedCheck> {
             format!(
                 "another project named {} runs on {}",
                 project.name,
-                some_of(&hosts)
+                format_list(&hosts)
             ),
         )
         .because(format!(
             "it has services that are not in your Compose file: {}",
-            some_of(foreign)
+            format_list(foreign)
         ))
-        .fix(plan.advice().name_conflict());
+        .fix(plan.advice().how_to_rename_project());
         FailedCheck::new(
-            Code::NameConflict,
+            CheckCode::NameConflict,
             [&project.name].into_iter().chain(hosts),
             problem,
         )
@@ -138,7 +140,7 @@ fn name_conflict(plan: &Plan<'_>) -> Option<FailedCheck> {
 
 /// Fails on a guest if the cluster runs none of the project's services. Usually the directory name
 /// differs from that on the hosts.
-fn unseen_project(plan: &Plan<'_>) -> Option<FailedCheck> {
+fn check_project_visible(plan: &Plan<'_>) -> Option<FailedCheck> {
     let (project, mut names) = (plan.project, plan.names());
     if !plan.cluster.is_guest || names.any(|name| plan.runs_elsewhere(name)) {
         return None;
@@ -158,20 +160,20 @@ fn unseen_project(plan: &Plan<'_>) -> Option<FailedCheck> {
             .because("no host runs the project, or your invitation does not include it")
             .fix("deploy the project, or ask for an invitation that includes it"),
         seen => problem
-            .because(format!("it sees only {}", some_of(seen)))
+            .because(format!("it sees only {}", format_list(seen)))
             .fix(
                 "set COMPOSE_PROJECT_NAME in .env to the name that the project has in the cluster",
             ),
     };
     Some(FailedCheck::new(
-        Code::UnseenProject,
+        CheckCode::UnseenProject,
         [&project.name],
         problem,
     ))
 }
 
 /// Fails for services that share something that cannot span hosts, if only some of them run here.
-fn separations(plan: &Plan<'_>) -> Vec<FailedCheck> {
+fn check_colocation(plan: &Plan<'_>) -> Vec<FailedCheck> {
     let project = plan.project;
     let away = project
         .services
@@ -180,7 +182,7 @@ fn separations(plan: &Plan<'_>) -> Vec<FailedCheck> {
     let mut shared = BTreeMap::<String, [BTreeSet<&str>; 2]>::new();
     for other in away {
         for name in &plan.local {
-            for thing in project.shared(name, other) {
+            for thing in project.shared_resources(name, other) {
                 let [local, remote] = shared.entry(thing).or_default();
                 local.insert(name);
                 remote.insert(other);
@@ -190,14 +192,14 @@ fn separations(plan: &Plan<'_>) -> Vec<FailedCheck> {
     let check = |(thing, sides): (String, [BTreeSet<&str>; 2])| {
         let lists = sides.clone().map(|names| Vec::from_iter(names).join(" "));
         // Sort, so that both hosts report the same text and `sidecar up` prints it once.
-        let mut names = sides.map(some_of);
+        let mut names = sides.map(format_list);
         names.sort();
         let [one, other] = names;
         // A `thing` in backquotes is a Compose key rather than a mount, so the hint does not apply.
         let other_way = if thing.starts_with('`') {
             String::new()
         } else {
-            let hint = plan.advice().separable();
+            let hint = plan.advice().how_to_mark_all_disposable();
             format!(
                 "; if they only read it, mount it with :ro; if each host may have its own copy, \
                  {hint}"
@@ -206,7 +208,11 @@ fn separations(plan: &Plan<'_>) -> Vec<FailedCheck> {
         let what = format!("{one} and {other} share {thing}, but would run on different hosts");
         let problem =
             Problem::failed(PART, what).fix(format!("run them on the same host{other_way}"));
-        FailedCheck::new(Code::Separation, [thing].into_iter().chain(lists), problem)
+        FailedCheck::new(
+            CheckCode::Separation,
+            [thing].into_iter().chain(lists),
+            problem,
+        )
     };
     shared.into_iter().map(check).collect()
 }
@@ -215,7 +221,7 @@ fn separations(plan: &Plan<'_>) -> Vec<FailedCheck> {
 pub(crate) fn check_labels(plan: &Plan<'_>) -> Result<(), Error> {
     for name in &plan.local {
         for label in [INGRESS, DIRECT] {
-            if let Some(cause) = obstacle_to_label(plan, name, label) {
+            if let Some(cause) = label_error(plan, name, label) {
                 let what =
                     format!("cannot apply the label {label} of {name}, so nothing was changed");
                 let problem = Problem::failed("compose", what).because(cause);
@@ -228,14 +234,14 @@ pub(crate) fn check_labels(plan: &Plan<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn obstacle_to_label(plan: &Plan<'_>, name: &str, label: &str) -> Option<String> {
+fn label_error(plan: &Plan<'_>, name: &str, label: &str) -> Option<String> {
     // An unset variable makes the label empty.
     let value = plan.project.services[name].label(label);
     let value = value.filter(|value| !value.is_empty())?;
-    match parse_switch(value) {
+    match parse_bool(value) {
         None => Some(format!("expected true or false, got {value:?}")),
         Some(true) if label == INGRESS && plan.publishes_for_cluster(name) => {
-            plan.obstacle_to_ingress(name)
+            plan.ingress_blocker(name)
         }
         Some(_) => None,
     }
@@ -259,7 +265,7 @@ pub(crate) fn check_links(plan: &Plan<'_>) -> Result<(), Error> {
 
 /// Fails on rootless Docker. Only a running container shows whether the agent can enter its
 /// networks, so the user may override this check.
-pub(crate) fn rootless_engine(plan: &Plan<'_>) -> Option<FailedCheck> {
+pub(crate) fn check_rootless_engine(plan: &Plan<'_>) -> Option<FailedCheck> {
     let (project, cluster) = (plan.project, plan.cluster);
     let is_reached = cluster.instances.iter().any(|instance| {
         instance.hostname == cluster.hostname
@@ -294,7 +300,7 @@ pub(crate) fn rootless_engine(plan: &Plan<'_>) -> Option<FailedCheck> {
          CAP_SYS_PTRACE",
     );
     Some(FailedCheck::new(
-        Code::RootlessEngine,
+        CheckCode::RootlessEngine,
         [&project.name],
         problem,
     ))

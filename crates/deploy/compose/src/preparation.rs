@@ -14,25 +14,26 @@ use sys::files::draft::Draft;
 
 use super::invocation::Invocation;
 use crate::{
+    compose_cli::{Compose, ComposeFiles, OverrideFile, Variables, output_cache::file_fingerprint},
     console::Console,
     data::{
-        doubts::doubts,
+        data_warnings::find_warnings,
         homes::{accept_copies, new_homes},
         local::record_mounts,
     },
     deploy::DockerEngine,
-    engine::{self, Store, store, volumes},
+    engine::{self, PlacementStore, store, volumes},
     errors::Context as _,
-    files::{Directory, Manifest},
+    files::{Manifest, ProjectDirectory},
     options::DeployOptions,
     override_file::{
-        self, addresses::Addresses, recreation::foresee, renewal::renew_stand_ins, unmanaged,
+        self, addresses::StandInAddresses, recreation::plan_recreations, renewal::renew_stand_ins,
+        unmanaged,
     },
     plan::{ClusterFacts, Placement, Plan},
     preflight,
-    programs::{Compose, Files, OverrideFile, Variables, answers::stamp},
     project::{LocalContainer, Project},
-    rules::{Code, FailedCheck},
+    rules::{CheckCode, FailedCheck},
 };
 
 /// Requests to this host's agent about the cluster. Services are identified by their cluster-wide
@@ -55,33 +56,33 @@ pub trait Cluster {
 
 /// The user's project, and the location of its override file.
 #[derive(Debug)]
-pub struct Source {
+pub struct ProjectSource {
     pub docker: DockerClient,
     pub compose: Compose,
-    pub files: Files,
+    pub files: ComposeFiles,
     pub project: Project,
     pub target: OverrideFile,
     /// The project directory, if `sidecar up` uploaded the project.
-    pub sent: Option<Directory>,
+    pub sent: Option<ProjectDirectory>,
 }
 
 /// The failed checks and warnings for a plan.
 #[derive(Debug)]
-pub struct Review {
+pub struct PreflightReport {
     pub failed_checks: Vec<FailedCheck>,
     pub warnings: Vec<Problem>,
 }
 
 /// All inputs of a plan, from Compose, Docker and the agent.
 #[derive(Debug)]
-pub struct Facts {
-    pub source: Source,
+pub struct PlanInputs {
+    pub source: ProjectSource,
     pub console: Console,
     pub cluster: ClusterFacts,
     /// The path of the stand-in directory, as the Docker daemon sees it.
     directory: String,
     containers: Vec<LocalContainer>,
-    store: Store,
+    store: PlacementStore,
     previous: Option<Placement>,
     services: BTreeSet<String>,
     http: BTreeSet<String>,
@@ -89,11 +90,11 @@ pub struct Facts {
     kept_tools: BTreeSet<String>,
 }
 
-impl Source {
+impl ProjectSource {
     pub async fn find(invocation: &Invocation) -> Result<Self, Error> {
         // In a directory uploaded by `sidecar up`, omitted flags default to the values from
         // sidecar.yaml.
-        let here = Directory::around(Path::new("."))?;
+        let here = ProjectDirectory::find_enclosing(Path::new("."))?;
         if let Some(here) = &here {
             invocation
                 .answers
@@ -125,18 +126,20 @@ impl Source {
         let env_files = or_of_up(&invocation.env_files, &of_up.env_files);
         let mut compose =
             Compose::find(name, &env_files, &environment, invocation.answers.clone()).await?;
-        compose.inputs = invocation.stage().map(|_| stamps_of_settings(&of_up));
+        compose.inputs = invocation.stage().map(|_| config_fingerprints(&of_up));
         let variables = compose
-            .variables(Path::new("."), &Variables::OF_FILES)
+            .variables(Path::new("."), &Variables::FILE_SELECTORS)
             .await;
-        let files = Files::find(&or_of_up(&invocation.files, &of_up.files), &variables)?;
-        let mut project = compose.read(&files.of_user).await?;
+        let files = ComposeFiles::find(&or_of_up(&invocation.files, &of_up.files), &variables)?;
+        let mut project = compose.read(&files.user_files).await?;
         let target = files.override_of(&project.name)?;
-        let sent = Directory::around(&files.absolute_directory())?;
+        let sent = ProjectDirectory::find_enclosing(&files.absolute_directory())?;
         let sent = sent.filter(|sent| sent.record.manifest.project == project.name);
         project.has_explicit_name = match &sent {
             Some(sent) => sent.record.manifest.has_explicit_name,
-            None => flagged_name.is_some() || variables.name_project() || files.name_project(),
+            None => {
+                flagged_name.is_some() || variables.sets_project_name() || files.sets_project_name()
+            }
         };
         let of_variable = |section: &serde_json::Value| {
             let entries = section.as_object().into_iter().flatten();
@@ -194,15 +197,15 @@ impl Source {
     }
 }
 
-impl Facts {
+impl PlanInputs {
     /// Queries Docker and the agent.
     pub async fn gather(
-        mut source: Source,
+        mut source: ProjectSource,
         invocation: &Invocation,
         agent: &impl Cluster,
         console: Console,
     ) -> Result<Self, Error> {
-        let Source {
+        let ProjectSource {
             docker,
             compose,
             files,
@@ -210,12 +213,15 @@ impl Facts {
             target,
             ..
         } = &mut source;
-        require_own_engine(docker, agent).await?;
+        require_same_daemon(docker, agent).await?;
         // Defer Docker errors: invalid arguments and a missing agent have their own exit codes,
         // even when Docker is down.
         let ask_engine = async {
             let containers = engine::containers(docker, &project.name).await?;
-            Ok((containers, Store::open(docker, &project.name).await?))
+            Ok((
+                containers,
+                PlacementStore::open(docker, &project.name).await?,
+            ))
         };
         let engine: Result<_, Error> = ask_engine.await;
         let previous = match &engine {
@@ -228,7 +234,7 @@ impl Facts {
             Err(_) => target.previous.clone(),
         };
         let last = previous.as_ref();
-        let services = invocation.chosen(project, last, console)?;
+        let services = invocation.selected_services(project, last, console)?;
         let http = invocation.http(project, last)?;
         // The meaning of `--force` depends on whether the home still works.
         let (mut cluster, directory) = agent.facts(invocation.options.force).await?;
@@ -236,14 +242,14 @@ impl Facts {
         // A Docker socket proxy may reject this request.
         cluster.engine = docker.info().await.unwrap_or_default().kind();
         let has_instance = |name: &str| {
-            let mut instances = cluster.instances_of(project.qualified(name));
+            let mut instances = cluster.instances_of(project.qualified_name(name));
             instances.any(|instance| !instance.is_removed())
         };
         let may_have_finished = project.services.iter().any(|(name, service)| {
             service.profiles.is_empty()
                 && !services.contains(name)
                 && !project.is_job(name)
-                && project.may_end(name)
+                && project.may_exit(name)
                 && !has_instance(name)
         });
         if may_have_finished || last.is_none_or(|last| !services.is_subset(&last.services)) {
@@ -251,11 +257,12 @@ impl Facts {
         }
         engine::describe_networks(docker, project).await;
         let directory = engine::host_path(docker, &directory).await?;
-        console.warn(volumes::find_data(docker, project, &services, last, &containers).await?);
+        console.warn(volumes::scan_project(docker, project, &services, last, &containers).await?);
         let profiles = invocation.profiles(last);
         compose.profiles.clone_from(&profiles);
-        let active = compose.active(project, files, &profiles).await;
-        let kept_tools = unmanaged::switch_on(project, &active, &services, last, &containers);
+        let active = compose.active_services(project, files, &profiles).await;
+        let kept_tools =
+            unmanaged::mark_active_profile_services(project, &active, &services, last, &containers);
         Ok(Self {
             source,
             console,
@@ -294,14 +301,16 @@ impl Facts {
             // `sidecar up` has checked the final placement, and has printed the warnings. Services that share files may be apart
             // between two stages, so such a check is only recorded if the user has overridden it.
             review.failed_checks.retain(|FailedCheck { id, .. }| {
-                id.code != Code::Separation || options.force || plan.previous.has_overridden(id)
+                id.code != CheckCode::Separation
+                    || options.force
+                    || plan.previous.has_overridden(id)
             });
             enforce(&mut plan, review.failed_checks, options, console)?;
         } else {
-            console.warn(plan.previous.change_of_files(&plan.placement.files));
+            console.warn(plan.previous.changed_files_warning(&plan.placement.files));
             console.warn(review.warnings);
             enforce(&mut plan, review.failed_checks, options, console)?;
-            console.warn(doubts(&plan).into_iter().map(|doubt| doubt.problem));
+            console.warn(find_warnings(&plan).into_iter().map(|doubt| doubt.problem));
         }
         record_mounts(&mut plan);
         renew_stand_ins(&mut plan, invocation.options.renew_stand_ins);
@@ -309,13 +318,13 @@ impl Facts {
     }
 
     /// Builds the plan and runs the preflight checks, without printing anything.
-    pub fn review(&self, invocation: &Invocation) -> Result<(Plan<'_>, Review), Error> {
+    pub fn review(&self, invocation: &Invocation) -> Result<(Plan<'_>, PreflightReport), Error> {
         let source = &self.source;
         let (files, project, target) = (&source.files, &source.project, &source.target);
         let (previous, containers) = (self.previous.as_ref(), &self.containers);
         let services = self.services.clone();
         let stage = invocation.stage().cloned();
-        let mut plan = Plan::of_stage(
+        let mut plan = Plan::for_stage(
             project,
             services,
             previous,
@@ -336,7 +345,7 @@ impl Facts {
         plan.placement.profiles = Some(self.profiles.clone());
         let is_tool = |name: &&String| plan.tools.contains(name.as_str());
         plan.placement.kept_tools = self.kept_tools.iter().filter(is_tool).cloned().collect();
-        let is_passed = unmanaged::is_passed(target, files, &plan.previous, containers);
+        let is_passed = unmanaged::is_override_passed(target, files, &plan.previous, containers);
         plan.placement.is_passed = is_passed && files.needs_flag(target);
         plan.placement.was_listed =
             files.is_listed(target) || (plan.previous.was_listed && !containers.is_empty());
@@ -352,9 +361,9 @@ impl Facts {
         planned.retain(|container| {
             !invocation.options.remove_orphans || project.services.contains_key(&container.service)
         });
-        warnings.extend(unmanaged::other_projects(&plan));
+        warnings.extend(unmanaged::similar_project_warnings(&plan));
         let failed_checks = preflight::failed_checks(&plan, &planned);
-        let review = Review {
+        let review = PreflightReport {
             failed_checks,
             warnings,
         };
@@ -367,10 +376,10 @@ impl Facts {
         let checked = self.checked_draft(&kept).await?;
         if !self.containers.is_empty() {
             let hashes = self.source.compose.hashes(&checked.1).await;
-            foresee(plan, hashes.as_ref().unwrap_or(&BTreeMap::new()));
+            plan_recreations(plan, hashes.as_ref().unwrap_or(&BTreeMap::new()));
             self.console.warn_if_failed(hashes.map(drop));
         }
-        Addresses::of(plan).check()?;
+        StandInAddresses::assign(plan).check()?;
         let text = override_file::render(plan, &self.directory);
         if text == kept {
             return Ok(checked);
@@ -388,7 +397,7 @@ impl Facts {
         Ok((draft, validated))
     }
 
-    /// Whether [`Facts::commit`] would change nothing for a plan of the preflight checks. `installed` is the text of the present
+    /// Whether [`PlanInputs::commit`] would change nothing for a plan of the preflight checks. `installed` is the text of the present
     /// override file.
     pub fn is_committed(&self, mut plan: Plan<'_>, installed: &str) -> bool {
         record_mounts(&mut plan);
@@ -405,7 +414,7 @@ impl Facts {
             .iter()
             .any(|sent| !sent.record.copies.is_empty());
         override_file::render(&plan, &self.directory) == installed
-            && self.store.has(&plan)
+            && self.store.is_up_to_date(&plan)
             && new_homes(&plan).is_empty()
             && !has_copies
     }
@@ -422,7 +431,7 @@ impl Facts {
         // longer move its home.
         let mut moved = Vec::new();
         for (name, reason) in new_homes(plan) {
-            let (service, host) = (plan.project.qualified(name), &self.cluster.hostname);
+            let (service, host) = (plan.project.qualified_name(name), &self.cluster.hostname);
             moved.push(agent.choose_home(&service, host, reason, false).await?);
         }
         if let Some(mut sent) = self.source.sent.clone() {
@@ -439,8 +448,8 @@ impl Facts {
             self.console.warn_if_failed(restored.context(what));
         }
         // A build may have added to the store since the facts were gathered.
-        let store = Store::open(&self.source.docker, &plan.project.name).await;
-        let save = async { store?.save(plan, &self.source.files.of_user[0]).await };
+        let store = PlacementStore::open(&self.source.docker, &plan.project.name).await;
+        let save = async { store?.save(plan, &self.source.files.user_files[0]).await };
         self.console.warn_if_failed(save.await);
         Ok(moved)
     }
@@ -448,20 +457,20 @@ impl Facts {
 
 /// Returns the fingerprints of a release's Compose files and env files, including those that only
 /// the host has.
-fn stamps_of_settings(manifest: &Manifest) -> Vec<String> {
+fn config_fingerprints(manifest: &Manifest) -> Vec<String> {
     let sent = manifest
         .entries
         .iter()
         .filter(|entry| entry.is_setting)
         .map(|entry| &entry.path);
     sent.chain(&manifest.absent)
-        .filter_map(|path| stamp(Path::new(path)))
+        .filter_map(|path| file_fingerprint(Path::new(path)))
         .collect()
 }
 
 /// Fails if `docker` and the agent use different Docker daemons. Passes if the agent does not
 /// report its daemon.
-pub async fn require_own_engine(docker: &DockerClient, agent: &impl Cluster) -> Result<(), Error> {
+pub async fn require_same_daemon(docker: &DockerClient, agent: &impl Cluster) -> Result<(), Error> {
     if let Ok(EngineIdentity { identity }) = agent.engine().await {
         engine::require_engine(docker, &identity).await?;
     }
@@ -504,7 +513,7 @@ fn enforce(
 
 /// The services for which a move left an unfinished copy on this host. Once a service has run on a
 /// copy, the copy counts as real data.
-fn unfinished_copies<'a>(plan: &Plan<'_>, sent: Option<&'a Directory>) -> Vec<&'a str> {
+fn unfinished_copies<'a>(plan: &Plan<'_>, sent: Option<&'a ProjectDirectory>) -> Vec<&'a str> {
     let has_run = |name: &str| {
         plan.previous.services.contains(name)
             || plan.containers_of(name).any(|own| !own.is_stand_in)

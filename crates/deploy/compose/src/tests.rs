@@ -21,8 +21,8 @@ use crate::{
     override_file::{self, addresses},
     plan::{ClusterFacts, Placement, Plan},
     preflight,
-    project::{Contents, Files, LocalContainer, MountSource, Project},
-    rules::{Advice, CheckId, Code},
+    project::{FileState, LocalContainer, MountContents, MountSource, Project},
+    rules::{CheckCode, CheckId, FixWording},
 };
 
 /// Builds a project. Services are in the default network unless they name others.
@@ -40,9 +40,9 @@ fn project(mut services: Value) -> Project {
 
 /// Gives this host a volume that looks like a fresh copy of data.
 fn fill(project: &mut Project, volume: &str) {
-    let contents = Contents {
-        files: Files::Data,
-        ..Contents::default()
+    let contents = MountContents {
+        files: FileState::Data,
+        ..MountContents::default()
     };
     project
         .scan
@@ -101,7 +101,7 @@ fn failed_checks(
 }
 
 fn file(project: &Project, chosen: &str, previous: &str) -> String {
-    let (previous, cluster) = (Placement::of_file(previous), cluster(&[]));
+    let (previous, cluster) = (Placement::from_override_file(previous), cluster(&[]));
     override_file::render(
         &Plan::new(project, names(chosen), previous.as_ref(), &cluster, &[]),
         "/state",
@@ -162,7 +162,7 @@ fn ports_come_from_declarations_and_addresses_but_not_from_passwords() {
         project
             .ports("db")
             .into_iter()
-            .map(net::linux::stand_in::port_text),
+            .map(net::linux::stand_in::format_port),
     );
     assert_eq!(
         ports.join(" "),
@@ -241,7 +241,7 @@ fn source_directory_does_not_share_the_data_below_it() {
     let mounts = |path: &str| json!({ "volumes": [{ "type": "bind", "source": directory.path().join(path) }] });
     for (path, is_refused) in [("", false), ("data", true)] {
         let mut project = project(json!({ "web": mounts(path), "db": mounts("data/db") }));
-        project.find_sources(directory.path());
+        project.mark_source_mounts(directory.path());
         for chosen in ["web", "db"] {
             let failed_checks = failed_checks(&project, chosen, &cluster(&[]), &[]);
             assert_eq!(
@@ -313,7 +313,7 @@ fn death_of_a_host_rewords_the_objection_to_a_second_copy_but_keeps_its_identity
     );
     assert_eq!(one_dead.id, both_dead.id);
     assert_eq!(
-        both_dead.id.released_sentence().unwrap(),
+        both_dead.id.legacy_sentence().unwrap(),
         "shop/db already runs on old, there"
     );
 }
@@ -469,11 +469,11 @@ fn stand_ins_take_no_fixed_address() {
     describe(&mut project, &described);
     let cluster = cluster(&[]);
     let plan = Plan::new(&project, names("web"), None, &cluster, &[]);
-    assert!(addresses::Addresses::of(&plan).check().is_err());
+    assert!(addresses::StandInAddresses::assign(&plan).check().is_err());
 }
 
 /// One failed check for each code that version 0.4.0 has, with the sentence that it stores.
-fn released_objections() -> impl Iterator<Item = (CheckId, &'static str)> {
+fn released_failed_checks() -> impl Iterator<Item = (CheckId, &'static str)> {
     let rows = json!([{ "type": "volume", "source": "rows" }]);
     let project = project(
         json!({ "db": { "volumes": rows }, "a": { "volumes": rows }, "b": { "volumes": rows } }),
@@ -517,10 +517,10 @@ fn released_objections() -> impl Iterator<Item = (CheckId, &'static str)> {
 
 #[test]
 fn overruled_objections_pass_to_and_from_the_sentences_of_0_4_0() {
-    for (check, sentence) in released_objections() {
+    for (check, sentence) in released_failed_checks() {
         let released = format!("# sidecar-compose-1: {}", json!({ "insisted": [sentence] }));
         assert!(
-            Placement::of_file(&released)
+            Placement::from_override_file(&released)
                 .unwrap()
                 .has_overridden(&check),
             "{sentence}"
@@ -530,9 +530,9 @@ fn overruled_objections_pass_to_and_from_the_sentences_of_0_4_0() {
         placement.override_check(check);
         let overridden_sentences = format!(r#""insisted":["{sentence}"]"#);
         assert!(
-            placement.head().contains(&overridden_sentences),
+            placement.header().contains(&overridden_sentences),
             "{}",
-            placement.head()
+            placement.header()
         );
     }
 }
@@ -543,9 +543,10 @@ fn objection_stays_overruled_in_other_words_but_not_with_other_subjects() {
         "insisted": ["other words"],
         "overruled": [{ "code": "empty-copy", "subjects": ["db", "there"] }, { "code": "of-a-later-version" }],
     });
-    let placement = Placement::of_file(&format!("# sidecar-compose-1: {stored}")).unwrap();
+    let placement =
+        Placement::from_override_file(&format!("# sidecar-compose-1: {stored}")).unwrap();
     let on = |host: &str| CheckId {
-        code: Code::EmptyCopy,
+        code: CheckCode::EmptyCopy,
         subjects: vec!["db".into(), host.into()],
     };
     assert!(placement.has_overridden(&on("there")));
@@ -556,11 +557,14 @@ fn objection_stays_overruled_in_other_words_but_not_with_other_subjects() {
 /// settings after an upgrade.
 #[test]
 fn override_files_of_released_versions_are_read_and_written() {
-    let projects = BTreeMap::from_iter(sys::released::files("compose.json"));
-    for (release, recorded) in sys::released::files("compose.override.yaml") {
+    let projects = BTreeMap::from_iter(sys::release_fixtures::files("compose.json"));
+    for (release, recorded) in sys::release_fixtures::files("compose.override.yaml") {
         let project = Project::parse(&projects[&release]).unwrap();
-        let (previous, mut cluster) = (Placement::of_file(&recorded).unwrap(), cluster(&[]));
-        cluster.has_locks = !previous.is_of_0_4_0();
+        let (previous, mut cluster) = (
+            Placement::from_override_file(&recorded).unwrap(),
+            cluster(&[]),
+        );
+        cluster.has_locks = !previous.is_from_0_4_0();
         let containers = recreation::containers_of(&recorded);
         let mut plan = Plan::new(
             &project,
@@ -582,7 +586,7 @@ fn override_files_of_released_versions_are_read_and_written() {
             let placement = file.split_once("# sidecar-compose-1: ").unwrap().1;
             serde_json::from_str(placement.lines().next().unwrap()).unwrap()
         };
-        let lost = sys::released::lost(&head(&recorded), &head(&ours), Value::eq);
+        let lost = sys::release_fixtures::lost_paths(&head(&recorded), &head(&ours), Value::eq);
         assert_eq!(lost, [""; 0], "{release}");
     }
 }

@@ -47,7 +47,7 @@ pub enum ExitVerdict {
 impl Baseline {
     /// Classifies a container's exit against this baseline. The initial watch of a new container,
     /// the later checks and `status` all use this rule.
-    pub fn judge(&self, run: &LastRun, has_port: bool) -> ExitVerdict {
+    pub fn classify_exit(&self, run: &LastRun, has_port: bool) -> ExitVerdict {
         if run.exit_code.is_none() && self.behaviour == Behaviour::Recycling {
             return ExitVerdict::Expected;
         }
@@ -97,7 +97,7 @@ impl Baseline {
             Some(restart) if container.state == RunState::Restarting => {
                 recycling(restart.ran_for())
             }
-            Some(restart) if restart.last_run.is_clean() || is_looping(container) => {
+            Some(restart) if restart.last_run.is_clean() || is_in_restart_loop(container) => {
                 recycling(restart.ran_for().max(container.uptime))
             }
             // The container has not yet run long enough to reach its usual exit.
@@ -126,7 +126,7 @@ impl From<Behaviour> for Baseline {
 
 /// Whether a container is in a restart loop: it is waiting to be restarted, or has not yet passed
 /// the point in its startup at which it last exited.
-pub(super) fn is_looping(container: &DeployedContainer) -> bool {
+pub(super) fn is_in_restart_loop(container: &DeployedContainer) -> bool {
     container.state == RunState::Restarting
         || container.restart.is_some_and(|restart| {
             restart.ran_for() <= BOOT_TIME_MAX

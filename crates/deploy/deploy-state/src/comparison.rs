@@ -4,9 +4,9 @@ use catalog::Status;
 use discovery::{describe_exit, describe_run};
 
 use super::{
-    baseline::{ExitVerdict, is_looping},
-    containers::{DeployedContainer, Restart, RunState},
-    record::{DeployRecord, DesiredService, of_service},
+    baseline::{ExitVerdict, is_in_restart_loop},
+    containers::{DeployedContainer, RestartInfo, RunState},
+    record::{DeployRecord, DesiredService, containers_of_service},
     types::{CallCount, ContainerStatus, Difference, ServiceStatus},
 };
 use api_types::{DeployProgress, DifferenceKind};
@@ -20,7 +20,7 @@ impl DeployRecord {
         is_deploying: bool,
     ) -> Vec<ServiceStatus> {
         let status = |(name, service): (&String, &DesiredService)| {
-            let own = of_service(containers, name);
+            let own = containers_of_service(containers, name);
             let describe = |container: &&DeployedContainer| ContainerStatus {
                 id: container.id.clone(),
                 name: container.name.clone(),
@@ -108,8 +108,8 @@ impl DesiredService {
             ),
             RunState::Stopped(None) => (DifferenceKind::Stopped, "did not start".to_owned()),
             RunState::Paused => (DifferenceKind::Unhealthy, "is paused".to_owned()),
-            _ if self.judge_restart(container) == ExitVerdict::Crash => {
-                return Some(restart_loop(container));
+            _ if self.classify_restart(container) == ExitVerdict::Crash => {
+                return Some(restart_loop_difference(container));
             }
             RunState::Unhealthy => (
                 DifferenceKind::Unhealthy,
@@ -125,16 +125,16 @@ impl DesiredService {
     }
 
     fn warning(&self, container: &DeployedContainer) -> Option<Difference> {
-        let is_suspicious = self.judge_restart(container) == ExitVerdict::Suspicious;
-        (is_suspicious && !self.is_outdated(container)).then(|| restart_loop(container))
+        let is_suspicious = self.classify_restart(container) == ExitVerdict::Suspicious;
+        (is_suspicious && !self.is_outdated(container)).then(|| restart_loop_difference(container))
     }
 
-    fn judge_restart(&self, container: &DeployedContainer) -> ExitVerdict {
-        if !is_looping(container) {
+    fn classify_restart(&self, container: &DeployedContainer) -> ExitVerdict {
+        if !is_in_restart_loop(container) {
             return ExitVerdict::Expected;
         }
         let last_run = container.restart.unwrap_or_default().last_run;
-        self.baseline.judge(&last_run, !self.goal.is_worker)
+        self.baseline.classify_exit(&last_run, !self.goal.is_worker)
     }
 
     fn fails_agent_check(&self, container: &DeployedContainer) -> bool {
@@ -151,9 +151,9 @@ impl DesiredService {
         let may_have_crashed =
             self.is_unproven || (last_run.exit_code.is_some() && !last_run.is_clean());
         container.state == RunState::Unhealthy
-            || (may_have_crashed && self.judge_restart(container) == ExitVerdict::Crash)
+            || (may_have_crashed && self.classify_restart(container) == ExitVerdict::Crash)
             // A container that has just restarted may not listen yet.
-            || (self.fails_agent_check(container) && !is_looping(container))
+            || (self.fails_agent_check(container) && !is_in_restart_loop(container))
     }
 }
 
@@ -166,8 +166,8 @@ fn difference(container: &DeployedContainer, kind: DifferenceKind, fault: &str) 
     }
 }
 
-fn restart_loop(container: &DeployedContainer) -> Difference {
-    let restart @ Restart { last_run, .. } = container.restart.unwrap_or_default();
+fn restart_loop_difference(container: &DeployedContainer) -> Difference {
+    let restart @ RestartInfo { last_run, .. } = container.restart.unwrap_or_default();
     let exit = describe_run(&last_run);
     let seconds = restart.ran_for().as_secs_f64();
     let fault = format!("{exit} after {seconds:.1} s and was restarted");

@@ -8,7 +8,7 @@ use std::{
 
 use catalog::{Status, Timestamp};
 use docker::{
-    Container, ContainerState, Description, DockerClient, EngineError, LastRun, short_id,
+    Container, ContainerInspect, ContainerState, DockerClient, EngineError, LastRun, short_id,
 };
 
 use discovery::docker::{
@@ -33,9 +33,9 @@ pub struct DeployedContainer {
     pub instance: Option<Status>,
     /// Whether the container was OOM-killed.
     pub is_out_of_memory: bool,
-    /// Set if Docker has restarted the container or is about to, within the requested [`History`].
-    pub restart: Option<Restart>,
-    /// Time since the container last started; zero if that is outside the requested [`History`].
+    /// Set if Docker has restarted the container or is about to, within the requested [`HistoryDepth`].
+    pub restart: Option<RestartInfo>,
+    /// Time since the container last started; zero if that is outside the requested [`HistoryDepth`].
     pub uptime: Duration,
 }
 
@@ -52,7 +52,7 @@ pub enum RunState {
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Restart {
+pub struct RestartInfo {
     pub count: u64,
     /// The run before the restart. Its duration is an estimate if the events are lost.
     pub last_run: LastRun,
@@ -60,13 +60,13 @@ pub struct Restart {
 
 /// How far back the starts and restarts of containers are read. Each container takes a request or two.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum History {
+pub enum HistoryDepth {
     None,
     LastMinute,
     Complete,
 }
 
-impl Restart {
+impl RestartInfo {
     pub fn ran_for(&self) -> Duration {
         self.last_run.duration.unwrap_or_default()
     }
@@ -94,7 +94,7 @@ impl DeployedContainer {
 pub async fn containers(
     client: &DockerClient,
     projects: &[&str],
-    history: History,
+    history: HistoryDepth,
     remembered: &(dyn Fn(&str) -> Option<LastRun> + Sync),
 ) -> Result<Vec<DeployedContainer>, EngineError> {
     let mut found = Vec::new();
@@ -121,10 +121,10 @@ pub async fn containers(
             ..DeployedContainer::default()
         };
         let needs_details = match deployed.state {
-            _ if history == History::None => false,
+            _ if history == HistoryDepth::None => false,
             RunState::Stopped(code) => code == Some(KILLED),
             RunState::Restarting => true,
-            _ => history == History::Complete || container.is_new(),
+            _ => history == HistoryDepth::Complete || container.is_new(),
         };
         if needs_details
             && !is_stand_in
@@ -134,8 +134,9 @@ pub async fn containers(
                 deployed.is_out_of_memory = described.state.is_out_of_memory == Some(true);
             } else {
                 let now = Timestamp::from(SystemTime::now());
-                deployed.uptime = now.since(time(&described.state.started_at));
-                deployed.restart = restart(client, &described, remembered(&container.id)).await;
+                deployed.uptime = now.since(parse_timestamp(&described.state.started_at));
+                deployed.restart =
+                    restart_info(client, &described, remembered(&container.id)).await;
             }
         }
         found.push(deployed);
@@ -183,11 +184,11 @@ fn run_state(container: &Container) -> RunState {
     }
 }
 
-async fn restart(
+async fn restart_info(
     client: &DockerClient,
-    container: &Description,
+    container: &ContainerInspect,
     remembered: Option<LastRun>,
-) -> Option<Restart> {
+) -> Option<RestartInfo> {
     let count = Some(container.restart_count).filter(|count| *count > 0)?;
     // Prefer Docker's events, since the `remembered` run may be out of date.
     let mut last_run = client.last_run(&container.id).await;
@@ -197,13 +198,14 @@ async fn restart(
     if container.state.status == ContainerState::Restarting {
         last_run.exit_code = Some(container.state.exit_code);
     }
-    let lifetime = time(&container.state.finished_at).since(time(&container.created));
+    let lifetime =
+        parse_timestamp(&container.state.finished_at).since(parse_timestamp(&container.created));
     last_run
         .duration
         .get_or_insert_with(|| lifetime.div_f64(count as f64));
-    Some(Restart { count, last_run })
+    Some(RestartInfo { count, last_run })
 }
 
-fn time(text: &str) -> Timestamp {
+fn parse_timestamp(text: &str) -> Timestamp {
     text.parse().unwrap_or(Timestamp::EPOCH)
 }

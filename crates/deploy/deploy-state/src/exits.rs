@@ -18,9 +18,9 @@ const CONTAINERS_MAX: usize = 16_384;
 
 /// The last run of each deployed container, keyed by short container ID.
 #[derive(Debug, Default)]
-pub(super) struct Exits(Mutex<HashMap<String, RunTracker>>);
+pub(super) struct ExitTracker(Mutex<HashMap<String, RunTracker>>);
 
-impl Exits {
+impl ExitTracker {
     pub(super) fn last_run(&self, id: &str) -> Option<LastRun> {
         let last_run = lock(&self.0).get(short_id(id))?.last;
         last_run.exit_code.is_some().then_some(last_run)
@@ -48,7 +48,7 @@ impl Exits {
         finished: &impl Fn(String) -> F,
     ) -> Result<Infallible, EngineError> {
         client.negotiate().await?;
-        let mut events = client.runs_of_labelled(project::NAME, *since).await?;
+        let mut events = client.run_events_of_labelled(project::NAME, *since).await?;
         loop {
             let event = events.next().await?;
             *since = event.at.map(|at| at.saturating_add(1)).max(*since);
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn exit_outlasts_the_restart_and_only_one_without_a_signal_finishes_a_service() {
-        let exits = Exits::default();
+        let exits = ExitTracker::default();
         let finishes = |action, seconds: i64| {
             let at = Some(seconds * 1_000_000_000);
             exits.apply(&EngineEvent { action, at }).is_some()

@@ -1,6 +1,6 @@
 //! What a host should run of each Compose project, and the comparison with what it runs.
 //!
-//! A deploy sends [`DeployEvent`]s to the agent, whose [`Deploys`] keeps a [`DeployRecord`] in
+//! A deploy sends [`DeployEvent`]s to the agent, whose [`DeployStore`] keeps a [`DeployRecord`] in
 //! `deploys.json`. [`DeployRecord::compare`] returns the [`ServiceStatus`]es that `up`, `deploy`,
 //! `status`, the web UI and the metrics all use.
 //!
@@ -19,6 +19,6 @@ mod types;
 pub use self::{
     baseline::{Baseline, ExitVerdict},
     record::DeployRecord,
-    store::{DEPLOY_TIMEOUT, Deploys, ENGINE_TIMEOUT},
+    store::{DEPLOY_TIMEOUT, DeployStore, ENGINE_TIMEOUT},
     types::*,
 };

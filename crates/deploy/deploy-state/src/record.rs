@@ -116,7 +116,7 @@ impl DesiredService {
     }
 }
 
-pub(super) fn of_service<'a>(
+pub(super) fn containers_of_service<'a>(
     containers: &'a [DeployedContainer],
     name: &str,
 ) -> Vec<&'a DeployedContainer> {
@@ -166,7 +166,7 @@ impl DeployRecord {
             } => {
                 for (name, service) in &mut self.services {
                     if services.contains(name) && service.goal.replicas > 0 {
-                        service.accept(&of_service(containers, name));
+                        service.accept(&containers_of_service(containers, name));
                         service.progress = DeployProgress::Passed;
                         service.error_limit = error_limit.or(service.error_limit);
                     }
@@ -231,7 +231,7 @@ impl DeployRecord {
         let unknown = DesiredService::default();
         for (name, goal) in goal.services {
             let earlier = self.services.get(&name).unwrap_or(&unknown);
-            let own = of_service(containers, &name);
+            let own = containers_of_service(containers, &name);
             let outdated = own.iter().filter(|own| goal.outdated.contains(&own.id));
             let old = outdated.min_by_key(|old| old.is_stopped());
             let mut service = DesiredService {

@@ -13,7 +13,7 @@ use docker::DockerClient;
 use routes::View;
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::state_file::{Kind, StateDirectory, StateFile},
+    files::state_file::{RetentionPolicy, StateDirectory, StateFile},
     task::blocking,
 };
 use tokio::{
@@ -22,16 +22,16 @@ use tokio::{
 };
 
 use crate::{
-    containers::{self, DeployedContainer, History},
-    exits::Exits,
+    containers::{self, DeployedContainer, HistoryDepth},
+    exits::ExitTracker,
 };
 
 const FILE: StateFile = StateFile {
     name: "deploys.json",
     version: 1,
     bytes_max: 16 << 20,
-    kind: Kind::Current,
-    loss: "the revision and the services of each project are unknown until its next deploy",
+    kind: RetentionPolicy::MustBeFresh,
+    loss_effect: "the revision and the services of each project are unknown until its next deploy",
 };
 /// Maximum number of projects. The oldest deploy is forgotten.
 const PROJECTS_MAX: usize = 128;
@@ -49,17 +49,17 @@ struct Records {
 
 /// This host's deploy records. Methods return `None` if the Docker daemon does not respond.
 #[derive(Debug)]
-pub struct Deploys {
+pub struct DeployStore {
     views_rx: watch::Receiver<Arc<View>>,
     docker: Option<DockerClient>,
     directory: StateDirectory,
     records: Mutex<Records>,
     /// Signals each change of the records.
     changed: Notify,
-    exits: Exits,
+    exits: ExitTracker,
 }
 
-impl Deploys {
+impl DeployStore {
     pub async fn load(
         views_rx: watch::Receiver<Arc<View>>,
         docker: Option<DockerClient>,
@@ -73,7 +73,7 @@ impl Deploys {
             directory,
             records: Mutex::new(records.unwrap_or_default()),
             changed: Notify::new(),
-            exits: Exits::default(),
+            exits: ExitTracker::default(),
         }
     }
 
@@ -102,8 +102,8 @@ impl Deploys {
     pub async fn apply(&self, project: &str, events: Vec<DeployEvent>) -> Option<bool> {
         // Only `Began` needs the restart history, to compute the baselines.
         let history = match events.first() {
-            Some(DeployEvent::Began(_)) => History::Complete,
-            _ => History::None,
+            Some(DeployEvent::Began(_)) => HistoryDepth::Complete,
+            _ => HistoryDepth::None,
         };
         let containers = timeout(DEPLOY_TIMEOUT, self.containers(&[project], history))
             .await
@@ -163,7 +163,7 @@ impl Deploys {
         let host = self.views_rx.borrow().catalog.hostname.clone();
         let mut projects = Vec::from_iter(records.iter().map(|record| &*record.project));
         let deploying = Vec::from_iter(projects.iter().copied().map(is_deploying));
-        let mut containers = self.containers(&projects, History::LastMinute).await?;
+        let mut containers = self.containers(&projects, HistoryDepth::LastMinute).await?;
         projects.retain(|name| {
             containers
                 .iter()
@@ -191,7 +191,7 @@ impl Deploys {
         let has_project =
             own.is_some_and(|own| own.live().any(|record| record.traits.is_in_project()));
         match self.docker.clone().filter(|_| has_project) {
-            Some(client) => timeout(ENGINE_TIMEOUT, Box::pin(images::running(&client)))
+            Some(client) => timeout(ENGINE_TIMEOUT, Box::pin(images::running_images(&client)))
                 .await
                 .ok()?
                 .ok(),
@@ -207,7 +207,7 @@ impl Deploys {
     async fn containers(
         &self,
         projects: &[&str],
-        history: History,
+        history: HistoryDepth,
     ) -> Option<Vec<DeployedContainer>> {
         let Some(client) = self.docker.clone() else {
             return Some(Vec::new());
@@ -228,7 +228,7 @@ impl Deploys {
             if let Some(container) = containers
                 .iter_mut()
                 .find(|container| container.id == record.id)
-                && !Instance::of(&catalog, record).closes
+                && !Instance::from_record(&catalog, record).closes
             {
                 container.instance = Some(record.status);
             }
@@ -253,7 +253,7 @@ mod tests {
 
     #[test]
     fn files_of_releases_open_whole() {
-        sys::released::assert_state_survives(FILE, |directory| {
+        sys::release_fixtures::assert_state_survives(FILE, |directory| {
             let records: Records = directory.load_json(FILE).unwrap();
             FILE.encode(&records)
         });

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use crate::containers::{DeployedContainer, Restart, RunState};
+use crate::containers::{DeployedContainer, RestartInfo, RunState};
 use catalog::{Status, Timestamp};
 use docker::LastRun;
 
@@ -90,7 +90,7 @@ fn stopped_worker_differs_unless_it_finished_by_itself() {
 /// `exit_code`.
 fn restarted(exit_code: i64, ran_for: u64, uptime: u64) -> DeployedContainer {
     DeployedContainer {
-        restart: Some(Restart {
+        restart: Some(RestartInfo {
             count: 1,
             last_run: run(exit_code, ran_for),
         }),
@@ -163,7 +163,7 @@ fn exit_with_zero_is_judged_by_how_the_service_ran_before() {
                 run_seconds,
                 is_replaced,
             };
-            baseline.judge(&run(exit_code, seconds), has_port)
+            baseline.classify_exit(&run(exit_code, seconds), has_port)
         };
         let services = [(true, true), (false, true), (true, false)];
         let case = format!("{behaviour} {run_seconds} {seconds}");
@@ -286,10 +286,10 @@ fn restored_container_keeps_its_revision_through_two_failed_deploys() {
         }];
         let status = &record.compare("n1", &running, false)[0];
         assert_eq!(status.containers[0].describe_revision(), "one (old)");
-        assert!(status.lasting_difference().is_some());
+        assert!(status.persistent_difference().is_some());
         assert!(
             record.compare("n1", &running, true)[0]
-                .lasting_difference()
+                .persistent_difference()
                 .is_none()
         );
     }

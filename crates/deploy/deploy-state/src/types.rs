@@ -12,7 +12,7 @@ use super::baseline::Baseline;
 use api_types::{DeployProgress, DifferenceKind};
 
 /// Suffix of the commit hash if the checkout has uncommitted changes.
-pub const DIRTY: &str = "-dirty";
+pub const DIRTY_SUFFIX: &str = "-dirty";
 
 /// A version of a project. Both keys are null if it is unknown.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -33,7 +33,7 @@ impl ProjectRevision {
     pub fn clean_commit(&self) -> Option<&str> {
         self.commit
             .as_deref()
-            .filter(|commit| !commit.ends_with(DIRTY))
+            .filter(|commit| !commit.ends_with(DIRTY_SUFFIX))
     }
 
     /// Whether two revisions are known to be different.
@@ -41,7 +41,7 @@ impl ProjectRevision {
         let checksums = self.checksum.as_ref().zip(other.checksum.as_ref());
         let known = checksums.or_else(|| self.commit.as_ref().zip(other.commit.as_ref()));
         known.is_some_and(|(own, other)| {
-            own.trim_end_matches(DIRTY) != other.trim_end_matches(DIRTY)
+            own.trim_end_matches(DIRTY_SUFFIX) != other.trim_end_matches(DIRTY_SUFFIX)
         })
     }
 }
@@ -49,7 +49,7 @@ impl ProjectRevision {
 impl fmt::Display for ProjectRevision {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.commit, &self.checksum) {
-            (Some(commit), Some(checksum)) if commit.ends_with(DIRTY) => {
+            (Some(commit), Some(checksum)) if commit.ends_with(DIRTY_SUFFIX) => {
                 write!(f, "{commit}-{checksum}")
             }
             (Some(name), _) | (None, Some(name)) => f.write_str(name),
@@ -164,16 +164,16 @@ impl ServiceStatus {
 
     /// Returns the difference from the desired state, unless a running deploy is about to resolve
     /// it.
-    pub fn lasting_difference(&self) -> Option<&Difference> {
+    pub fn persistent_difference(&self) -> Option<&Difference> {
         let is_expected = self.is_deploying && self.progress == DeployProgress::Pending;
         self.difference.as_ref().filter(|_| !is_expected)
     }
 
-    /// Returns [`Self::lasting_difference`] if the service has a difference, and its warning
+    /// Returns [`Self::persistent_difference`] if the service has a difference, and its warning
     /// otherwise.
     pub fn reported_difference(&self) -> Option<&Difference> {
         match self.difference {
-            Some(_) => self.lasting_difference(),
+            Some(_) => self.persistent_difference(),
             None => self.warning.as_ref(),
         }
     }

@@ -29,7 +29,7 @@ pub fn conflict_with_shell(checkout: &Checkout) -> Option<Problem> {
         .fix(format!(
             "for {project}, unset the variable; for {value}, set `name: {value}` in a copy of {}, \
              and pass that with --config",
-            checkout.settings.title
+            checkout.settings.file_name
         ))
     })
 }
@@ -55,7 +55,7 @@ pub fn conflict_with_hosts(checkout: &Checkout, hosts: &[Host]) -> Option<Proble
     let is_known = |name: &&str| {
         settings.is_placed(name) || references.services.iter().any(|known| known == name)
     };
-    let (project, file) = (&references.name, &settings.title);
+    let (project, file) = (&references.name, &settings.file_name);
     let is_managed = hosts.iter().any(|host| host.teardown.is_managed);
     let has_resources = hosts
         .iter()

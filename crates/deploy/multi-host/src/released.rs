@@ -2,28 +2,30 @@
 
 use std::{collections::HashSet, fs, process::Command};
 
-use compose::files::{Directory, Event};
+use compose::files::{DeployPhase, ProjectDirectory};
 use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
 use deploy_state::ServiceStatus;
 use problem::Error;
 use serde_json::Value;
 use sys::{
     json,
-    released::{self, assert_messages_survive},
+    release_fixtures::{self, assert_messages_survive},
 };
 
 use crate::{
-    messages::{Description, Extent, HostReport, Opening, Request, Teardown, Work},
+    messages::{
+        DiskUsage, HostDescription, HostReport, HostWork, Request, SessionOptions, Teardown,
+    },
     project::Settings,
     transport::{
         Frame,
-        frames::{GREETING, PROTOCOL},
+        frames::{HELLO_PREFIX, PROTOCOL_VERSION},
     },
 };
 
 #[test]
 fn every_key_of_sidecar_yaml_keeps_its_meaning() {
-    for (release, text) in released::files("sidecar.yaml") {
+    for (release, text) in release_fixtures::files("sidecar.yaml") {
         let settings = Settings::parse(&release, &text);
         assert_eq!(settings.errors, []);
         assert_eq!(settings.name.as_deref(), Some("shop"));
@@ -57,7 +59,7 @@ fn every_key_of_sidecar_yaml_keeps_its_meaning() {
 
 #[test]
 fn project_directory_opens_whole_and_its_unfinished_change_can_be_applied_and_rolled_back() {
-    for (release, recorded) in released::paths("deployed") {
+    for (release, recorded) in release_fixtures::paths("deployed") {
         let home = tempfile::tempdir().unwrap();
         let root = home.path().join("shop");
         let copied = Command::new("cp")
@@ -69,16 +71,16 @@ fn project_directory_opens_whole_and_its_unfinished_change_can_be_applied_and_ro
         let record = || json::decode::<Value>(&read(".sidecar-up/sent.json")).unwrap();
         let (old_record, old_file) = (record(), read("start"));
 
-        let mut directory = Directory::open(&root).unwrap();
+        let mut directory = ProjectDirectory::open(&root).unwrap();
         directory.save().unwrap();
         assert_eq!(
-            released::lost(&old_record, &record(), Value::eq),
+            release_fixtures::lost_paths(&old_record, &record(), Value::eq),
             [""; 0],
             "{release}"
         );
-        directory.follow(Event::Start, None).unwrap();
+        directory.apply_phase(DeployPhase::Start, None).unwrap();
         assert_eq!(read("start"), "exit 3\n");
-        directory.follow(Event::Rollback, None).unwrap();
+        directory.apply_phase(DeployPhase::Rollback, None).unwrap();
         assert_eq!(read("start"), old_file);
     }
 }
@@ -98,17 +100,17 @@ fn frame(line: &str) -> Frame {
     frame
 }
 
-fn assert_answer_survives(request: &Request, answer: String) {
+fn assert_response_round_trips(request: &Request, answer: String) {
     let assert_survives = match request {
-        Request::Describe => assert_messages_survive::<Description>,
+        Request::Describe => assert_messages_survive::<HostDescription>,
         Request::Lock | Request::FindProbe(..) | Request::AbortMove(_) => {
             assert_messages_survive::<bool>
         }
         // The second response is empty.
         Request::Offer(_) => assert_messages_survive::<Option<Vec<String>>>,
         Request::Check(_) => assert_messages_survive::<HostReport>,
-        Request::Prepare => assert_messages_survive::<Work>,
-        Request::Measure(_) => assert_messages_survive::<Extent>,
+        Request::Prepare => assert_messages_survive::<HostWork>,
+        Request::Measure(_) => assert_messages_survive::<DiskUsage>,
         Request::Invite
         | Request::Send(_)
         | Request::Receive(_)
@@ -127,25 +129,29 @@ fn assert_answer_survives(request: &Request, answer: String) {
 fn every_message_of_a_session_is_read_and_written_whole() {
     /// The number of requests that 0.6.0 has.
     const REQUEST_KINDS: usize = 16;
-    for (release, text) in released::files("sessions") {
+    for (release, text) in release_fixtures::files("sessions") {
         let (mut request, mut kinds) = (Request::Describe, HashSet::new());
         for line in text.lines() {
             match line.split_once(' ').unwrap() {
                 ("ssh", command) => {
                     let (_, argument) = command.split_once(" sidecar session ").unwrap();
-                    Opening::decode(argument).unwrap();
+                    SessionOptions::decode(argument).unwrap();
                     let opening = BASE64URL_NOPAD.decode(argument.as_bytes()).unwrap();
-                    assert_messages_survive::<Opening>([String::from_utf8(opening).unwrap()]);
+                    assert_messages_survive::<SessionOptions>(
+                        [String::from_utf8(opening).unwrap()],
+                    );
                     request = Request::Describe;
                 }
-                ("greeting", greeting) => assert_eq!(greeting, format!("{GREETING}{PROTOCOL}")),
+                ("greeting", greeting) => {
+                    assert_eq!(greeting, format!("{HELLO_PREFIX}{PROTOCOL_VERSION}"));
+                }
                 (direction, content) => match frame(content) {
                     Frame::Message(message) if direction == ">" => {
                         request = json::decode(&message).unwrap();
                         kinds.insert(std::mem::discriminant(&request));
                         assert_messages_survive::<Request>([message]);
                     }
-                    Frame::Message(answer) => assert_answer_survives(&request, answer),
+                    Frame::Message(answer) => assert_response_round_trips(&request, answer),
                     Frame::Error(error) => assert_messages_survive::<Error>([error]),
                     Frame::Chunk(_) | Frame::Heartbeat => {}
                 },

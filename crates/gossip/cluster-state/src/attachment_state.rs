@@ -8,7 +8,7 @@ pub enum Attachment {
     #[default]
     Member,
     /// The host takes part in gossip, but only some peers can connect to it.
-    PartlyReached,
+    PartlyReachable,
     /// The host takes part in gossip, but none of the peers it asked can connect to it.
     Doubtful,
     /// The host has left gossip because peers cannot connect to it.
@@ -18,6 +18,6 @@ pub enum Attachment {
 impl Attachment {
     /// Whether gossip keeps the catalog current.
     pub fn receives_gossip(self) -> bool {
-        matches!(self, Self::Member | Self::PartlyReached)
+        matches!(self, Self::Member | Self::PartlyReachable)
     }
 }

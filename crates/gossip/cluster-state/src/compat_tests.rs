@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use catalog::{Service, json};
 use data_encoding::HEXLOWER;
-use sys::released;
+use sys::release_fixtures;
 
 use crate::{
     member_meta::{Feature, MemberMeta},
@@ -17,7 +17,10 @@ fn recorded(kind: &str) -> Vec<Bytes> {
         true => Bytes::from(text),
         false => HEXLOWER.decode(text.as_bytes()).unwrap().into(),
     };
-    released::gossip(kind).into_iter().map(payload).collect()
+    release_fixtures::gossip(kind)
+        .into_iter()
+        .map(payload)
+        .collect()
 }
 
 fn records() -> Vec<Service> {

@@ -10,10 +10,10 @@ use routes::View;
 use tokio::sync::watch;
 
 use crate::{
-    detached::change_feed::Feed,
+    detached::change_feed::ChangeFeed,
     member_meta,
-    peer_query::{QueryResponder, Topic},
-    sync::anti_entropy::{self, Position},
+    peer_query::{QueryResponder, QueryTopic},
+    sync::anti_entropy::{self, FeedPosition},
     writer::suspend::SuspendDetector,
 };
 
@@ -27,35 +27,37 @@ pub struct CatalogDelegate {
     /// Responds to queries from other agents.
     pub responder: Arc<QueryResponder>,
     /// Changes for detached hosts.
-    pub feed: Arc<Feed>,
+    pub feed: Arc<ChangeFeed>,
 }
 
 impl memberlist::Delegate for CatalogDelegate {
     fn local_state(&self, _join: bool) -> Bytes {
-        if self.awake.has_overslept() {
+        if self.awake.was_suspended_too_long() {
             return Bytes::new();
         }
         let snapshot = self.view_rx.borrow().catalog.clone();
         Bytes::from(json::encode_replica(&snapshot))
     }
 
-    fn opening(&self, peer: Option<&Member>, join: bool) -> Bytes {
+    fn initial_state(&self, peer: Option<&Member>, join: bool) -> Bytes {
         let snapshot = self.view_rx.borrow().catalog.clone();
         let clock = SystemTime::now().into();
         match peer {
-            Some(peer) if member_meta::is_ours(&peer.meta) => {
-                anti_entropy::opening(&snapshot, clock, None)
+            Some(peer) if member_meta::is_agent(&peer.meta) => {
+                anti_entropy::opening_message(&snapshot, clock, None)
             }
-            None if !self.awake.has_overslept() => anti_entropy::greeting(&snapshot, clock),
+            None if !self.awake.was_suspended_too_long() => {
+                anti_entropy::hello_message(&snapshot, clock)
+            }
             _ => self.local_state(join),
         }
     }
 
     fn reply(&self, theirs: &Bytes, join: bool) -> Bytes {
-        if let Some(position) = Position::of_request(theirs) {
+        if let Some(position) = FeedPosition::from_request(theirs) {
             return self.feed.reply(position).unwrap_or_default();
         }
-        if !anti_entropy::Message::is(theirs) {
+        if !anti_entropy::Message::has_magic(theirs) {
             return self.local_state(join);
         }
         let snapshot = self.view_rx.borrow().catalog.clone();
@@ -63,27 +65,27 @@ impl memberlist::Delegate for CatalogDelegate {
     }
 
     fn secret_reply(&self, theirs: &Bytes) -> Option<Bytes> {
-        self.responder.answer(Topic::Keys, theirs)
+        self.responder.respond(QueryTopic::Keys, theirs)
     }
 
-    fn is_answered_when_detached(&self, theirs: &Bytes) -> bool {
+    fn responds_when_detached(&self, theirs: &Bytes) -> bool {
         let message = anti_entropy::Message::decode(theirs);
         matches!(message, Ok((_, anti_entropy::Message::Reach { .. })))
     }
 
-    fn hold(&self, theirs: &Bytes) -> Option<BoxFuture<'_, bool>> {
+    fn long_poll(&self, theirs: &Bytes) -> Option<BoxFuture<'_, bool>> {
         self.feed.hold(theirs)
     }
 
-    fn brief_opening(&self, peer: &Member, members: u64) -> Option<Bytes> {
+    fn initial_state_without_table(&self, peer: &Member, members: u64) -> Option<Bytes> {
         let snapshot = self.view_rx.borrow().catalog.clone();
         let clock = SystemTime::now().into();
-        member_meta::is_ours(&peer.meta)
-            .then(|| anti_entropy::opening(&snapshot, clock, Some(members)))
+        member_meta::is_agent(&peer.meta)
+            .then(|| anti_entropy::opening_message(&snapshot, clock, Some(members)))
     }
 
-    fn brief_reply(&self, theirs: &Bytes, members: u64) -> Option<Bytes> {
-        if let Some(position) = Position::of_request(theirs) {
+    fn reply_without_table(&self, theirs: &Bytes, members: u64) -> Option<Bytes> {
+        if let Some(position) = FeedPosition::from_request(theirs) {
             return (position.members == members).then(|| self.feed.reply(position))?;
         }
         let snapshot = self.view_rx.borrow().catalog.clone();

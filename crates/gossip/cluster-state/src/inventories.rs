@@ -15,22 +15,22 @@ use tokio::{sync::watch, time::timeout};
 
 use crate::{
     member_meta,
-    peer_query::{self, Topic},
+    peer_query::{self, QueryTopic},
 };
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Asks another agent for its inventory of a project.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct PeerQuestion {
+pub struct InventoryQuery {
     /// Name of the project.
     inventory: String,
 }
 
-impl peer_query::Question for PeerQuestion {
-    const TOPIC: Topic = Topic::Inventory;
-    const TIMEOUT: Duration = ANSWER_TIMEOUT;
-    type Answer = Option<Inventory>;
+impl peer_query::PeerQuery for InventoryQuery {
+    const TOPIC: QueryTopic = QueryTopic::Inventory;
+    const TIMEOUT: Duration = RESPONSE_TIMEOUT;
+    type Response = Option<Inventory>;
 }
 
 /// Reads project inventories from the Docker daemons of this host and its peers.
@@ -50,8 +50,8 @@ pub struct InventoryReader {
 
 impl InventoryReader {
     /// Responds to another agent's query with the local inventory.
-    pub async fn answer(&self, question: PeerQuestion) -> Option<Inventory> {
-        self.own(&question.inventory).await
+    pub async fn respond(&self, question: InventoryQuery) -> Option<Inventory> {
+        self.local_inventory(&question.inventory).await
     }
 
     /// Asks all agents, this one included.
@@ -59,15 +59,18 @@ impl InventoryReader {
         let catalog = self.views_rx.borrow().catalog.clone();
         let mut members = self.gossip.members();
         members.retain(|member| {
-            *member.name != *catalog.hostname && member_meta::is_ours(&member.meta)
+            *member.name != *catalog.hostname && member_meta::is_agent(&member.meta)
         });
-        let question = PeerQuestion {
+        let question = InventoryQuery {
             inventory: project.to_owned(),
         };
         let mut inventories = Inventories::default();
-        inventories.add(catalog.hostname.to_string(), self.own(project).await);
+        inventories.add(
+            catalog.hostname.to_string(),
+            self.local_inventory(project).await,
+        );
         for (member, answer) in
-            peer_query::ask(&self.gossip, &catalog.hostname, members, &question).await
+            peer_query::query_members(&self.gossip, &catalog.hostname, members, &question).await
         {
             inventories.add(member.name, answer.ok().flatten());
         }
@@ -79,7 +82,7 @@ impl InventoryReader {
 
     /// Returns the [identity](inventory::identity) of this host's Docker daemon; empty if it is
     /// unknown.
-    pub async fn engine(&self) -> Vec<String> {
+    pub async fn engine_identity(&self) -> Vec<String> {
         if !self.watches_docker() {
             return Vec::new();
         }
@@ -94,24 +97,28 @@ impl InventoryReader {
             .contains_key(&discovery::SourceName::Docker)
     }
 
-    async fn own(&self, project: &str) -> Option<Inventory> {
+    async fn local_inventory(&self, project: &str) -> Option<Inventory> {
         if !self.watches_docker() {
             return Some(Inventory::default());
         }
-        let taking = Box::pin(inventory::take(&self.endpoint, &self.resolver, project));
-        timeout(ANSWER_TIMEOUT, taking).await.ok()?.ok()
+        let taking = Box::pin(inventory::take_inventory(
+            &self.endpoint,
+            &self.resolver,
+            project,
+        ));
+        timeout(RESPONSE_TIMEOUT, taking).await.ok()?.ok()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use sys::released::{assert_messages_survive, gossip};
+    use sys::release_fixtures::{assert_messages_survive, gossip};
 
     use super::*;
 
     #[test]
     fn messages_of_releases_are_read_and_written_whole() {
-        assert_messages_survive::<PeerQuestion>(gossip("inventory-question"));
+        assert_messages_survive::<InventoryQuery>(gossip("inventory-question"));
         assert_messages_survive::<Option<Inventory>>(gossip("inventory-answer"));
     }
 }

@@ -34,7 +34,7 @@ const CONCURRENT_MAX: usize = 32;
 
 /// The kind of a query. It determines the wire message and the handler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Topic {
+pub enum QueryTopic {
     /// Whether the member can connect to the asking host, see [`crate::reachability`].
     Reach,
     /// History events, and the details of failed health checks.
@@ -63,11 +63,11 @@ enum Transport {
     Reach,
     /// As a [`Message::Query`], whose JSON object begins with one of these keys.
     Query(&'static [&'static str]),
-    /// Always encrypted, even while gossip is not: see [`Handle::ask_secret`].
+    /// Always encrypted, even while gossip is not: see [`Handle::query_encrypted`].
     Secret,
 }
 
-impl Topic {
+impl QueryTopic {
     fn transport(self) -> Transport {
         match self {
             Self::Reach => Transport::Reach,
@@ -107,13 +107,13 @@ impl Topic {
 }
 
 /// A query that one agent sends to others.
-pub trait Question: Serialize + DeserializeOwned {
+pub trait PeerQuery: Serialize + DeserializeOwned {
     /// The topic that selects the handler.
-    const TOPIC: Topic;
+    const TOPIC: QueryTopic;
     /// How long each member has to respond.
     const TIMEOUT: Duration;
     /// The response from one member.
-    type Answer: Serialize + DeserializeOwned;
+    type Response: Serialize + DeserializeOwned;
 
     /// Encodes the query for the wire.
     fn encode(&self) -> Bytes {
@@ -128,16 +128,16 @@ pub trait Question: Serialize + DeserializeOwned {
 
 /// Sends a query from the host `from` to those `members` that support it. Returns each member with
 /// its response or error.
-pub async fn ask<Q: Question>(
+pub async fn query_members<Q: PeerQuery>(
     gossip: &Handle,
     from: &str,
     members: Vec<Member>,
     question: &Q,
-) -> Vec<(Member, Result<Q::Answer, JoinError>)> {
+) -> Vec<(Member, Result<Q::Response, JoinError>)> {
     let body = &question.encode();
     let answers = stream::iter(members).map(|member| async move {
         let result = if MemberMeta::parse(&member.meta).supports(Q::TOPIC.feature()) {
-            let answer = exchange(
+            let answer = send_query(
                 gossip,
                 from,
                 member.addr,
@@ -161,13 +161,13 @@ pub async fn ask<Q: Question>(
 ///
 /// # Errors
 /// If no valid response arrives in time.
-pub async fn ask_at<Q: Question>(
+pub async fn query_address<Q: PeerQuery>(
     gossip: &Handle,
     from: &str,
     address: SocketAddr,
     question: &Q,
-) -> Result<Q::Answer, JoinError> {
-    let answer = exchange(
+) -> Result<Q::Response, JoinError> {
+    let answer = send_query(
         gossip,
         from,
         address,
@@ -179,17 +179,17 @@ pub async fn ask_at<Q: Question>(
 }
 
 /// Sends an encoded query and returns the encoded response.
-async fn exchange(
+async fn send_query(
     gossip: &Handle,
     from: &str,
     address: SocketAddr,
-    topic: Topic,
+    topic: QueryTopic,
     body: Bytes,
     within: Duration,
 ) -> Result<Bytes, JoinError> {
     let answer = async {
         let message = match topic.transport() {
-            Transport::Secret => return gossip.ask_secret(address, body).await,
+            Transport::Secret => return gossip.query_encrypted(address, body).await,
             Transport::Reach => Message::Reach { address: body },
             Transport::Query(_) => {
                 debug_assert!(
@@ -203,7 +203,7 @@ async fn exchange(
             from: from.to_owned(),
             clock: now().wall,
         };
-        let reply = gossip.ask(address, message.encode(&header)).await?;
+        let reply = gossip.query(address, message.encode(&header)).await?;
         match Message::decode(&reply) {
             Ok((_, Message::Reached { report: answer } | Message::QueryAnswer { answer })) => {
                 Ok(answer)
@@ -236,11 +236,11 @@ pub(crate) fn timed_out() -> JoinError {
 }
 
 /// Turns an encoded query into an encoded response.
-type Answerer = Box<dyn Fn(&Bytes) -> Option<Bytes> + Send + Sync>;
+type QueryHandler = Box<dyn Fn(&Bytes) -> Option<Bytes> + Send + Sync>;
 
 /// Dispatches other agents' queries to the handler for their topic.
 #[derive(Default)]
-pub struct QueryResponder(Mutex<Vec<(Topic, Arc<Answerer>)>>);
+pub struct QueryResponder(Mutex<Vec<(QueryTopic, Arc<QueryHandler>)>>);
 
 impl fmt::Debug for QueryResponder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -251,9 +251,9 @@ impl fmt::Debug for QueryResponder {
 impl QueryResponder {
     /// Registers the handler for queries of type `Q`. `answer` is called on blocking threads, and
     /// returns `None` to send no response.
-    pub fn start<Q: Question>(
+    pub fn add_handler<Q: PeerQuery>(
         &self,
-        answer: impl Fn(Q) -> Option<Q::Answer> + Send + Sync + 'static,
+        answer: impl Fn(Q) -> Option<Q::Response> + Send + Sync + 'static,
     ) {
         let answerer = move |content: &Bytes| {
             let answer = answer(Q::decode(content)?)?;
@@ -262,18 +262,18 @@ impl QueryResponder {
         self.register(Q::TOPIC, Box::new(answerer));
     }
 
-    fn register(&self, topic: Topic, answerer: Answerer) {
+    fn register(&self, topic: QueryTopic, answerer: QueryHandler) {
         lock(&self.0).push((topic, Arc::new(answerer)));
     }
 
     /// Returns the response to an encoded query.
-    pub fn answer(&self, topic: Topic, body: &Bytes) -> Option<Bytes> {
-        self.answerer(&|started| started == topic)?(body)
+    pub fn respond(&self, topic: QueryTopic, body: &Bytes) -> Option<Bytes> {
+        self.find_handler(&|started| started == topic)?(body)
     }
 
     /// Returns the handler of the first matching topic. Handlers may block, so the caller runs it
     /// without the lock.
-    fn answerer(&self, is_wanted: &dyn Fn(Topic) -> bool) -> Option<Arc<Answerer>> {
+    fn find_handler(&self, is_wanted: &dyn Fn(QueryTopic) -> bool) -> Option<Arc<QueryHandler>> {
         let answerers = lock(&self.0);
         let (_, answerer) = answerers.iter().find(|(topic, _)| is_wanted(*topic))?;
         Some(answerer.clone())
@@ -283,17 +283,17 @@ impl QueryResponder {
     pub fn reply(&self, snapshot: &Snapshot, message: &Bytes) -> Option<Bytes> {
         let reply = match Message::decode(message).ok()? {
             (head, Message::Reach { address }) => Message::Reached {
-                report: self.answer(
-                    Topic::Reach,
+                report: self.respond(
+                    QueryTopic::Reach,
                     &[&address, &b" "[..], head.from.as_bytes()].concat().into(),
                 )?,
             },
             (_, Message::Query { question }) => Message::QueryAnswer {
-                answer: self.answerer(&|topic| topic.has_key_of(&question))?(&question)?,
+                answer: self.find_handler(&|topic| topic.has_key_of(&question))?(&question)?,
             },
             _ => return None,
         };
-        Some(reply.encode(&MessageHeader::of(snapshot, now().wall)))
+        Some(reply.encode(&MessageHeader::from_snapshot(snapshot, now().wall)))
     }
 }
 
@@ -305,16 +305,16 @@ mod tests {
     fn question_reaches_only_the_answerer_of_its_key() {
         let responder = QueryResponder::default();
         for topic in [
-            Topic::Keys,
-            Topic::History,
-            Topic::Traffic,
-            Topic::Departures,
+            QueryTopic::Keys,
+            QueryTopic::History,
+            QueryTopic::Traffic,
+            QueryTopic::Departures,
         ] {
             responder.register(topic, Box::new(move |_| Some(format!("{topic:?}").into())));
         }
         let snapshot = Snapshot::empty("us", "lab");
         let answer = |question: String| {
-            let head = MessageHeader::of(&snapshot, now().wall);
+            let head = MessageHeader::from_snapshot(&snapshot, now().wall);
             let question = question.into();
             let reply = responder.reply(&snapshot, &Message::Query { question }.encode(&head))?;
             match Message::decode(&reply).unwrap() {
@@ -327,7 +327,7 @@ mod tests {
             ("traffic-question", "Traffic"),
             ("departed-question", "Departures"),
         ] {
-            for question in sys::released::gossip(kind) {
+            for question in sys::release_fixtures::gossip(kind) {
                 assert_eq!(answer(question).unwrap(), topic);
             }
         }

@@ -19,7 +19,7 @@ use tracing::{debug, warn};
 
 /// Timeout after which the first join counts as attempted: unresponsive seeds must not keep a host
 /// from routing.
-pub const JOIN_WITHIN: Duration = Duration::from_secs(5);
+pub const FIRST_JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for discovery and the first health checks after the join: a Docker daemon that is down,
 /// or a container that takes a minute to start, must not keep a host from routing.
 const CHECKS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -42,17 +42,17 @@ pub(crate) const PUBLISHED: &str = "published ports";
 
 /// Returns the pending condition if this host has not synced homes with the members yet, and so
 /// could route callers to outdated data.
-pub(crate) fn awaited_homes(host: &LocalHost, catalog: &Snapshot) -> Option<&'static str> {
+pub(crate) fn pending_homes(host: &LocalHost, catalog: &Snapshot) -> Option<&'static str> {
     let has_data = || catalog.services().any(|record| record.traits.needs_home());
     (host.awaits_homes && (!host.homes.is_empty() || has_data())).then_some(HOMES)
 }
 
 /// Waits until the first join was attempted and restarting peers have had time to return. Returns
 /// `false` if the writer exits first.
-pub(crate) async fn join_ends(views_rx: &mut watch::Receiver<Arc<View>>) -> bool {
+pub(crate) async fn wait_for_first_join(views_rx: &mut watch::Receiver<Arc<View>>) -> bool {
     let is_joined = |view: &Arc<View>| {
         !view
-            .awaited
+            .pending_steps
             .iter()
             .any(|part| [View::START, JOIN, PEERS].contains(part))
     };
@@ -106,7 +106,7 @@ impl ReturningPeers {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StartupProgress {
     /// Startup steps that are still pending.
-    pub(crate) awaited: Vec<&'static str>,
+    pub(crate) pending: Vec<&'static str>,
     /// Whether the first join was tried.
     pub(crate) joined: bool,
     /// Whether any local instance still has an unknown status.
@@ -128,7 +128,7 @@ impl ReadinessGate {
         if self.checks_until.is_none() && progress.joined {
             self.checks_until = Some(now + CHECKS_TIMEOUT);
         }
-        let mut awaited = progress.awaited.clone();
+        let mut awaited = progress.pending.clone();
         // After routing has started, an unknown instance is a new one.
         if progress.undecided && !self.is_open {
             awaited.push("first checks");
@@ -169,7 +169,7 @@ pub async fn publish(
     loop {
         let is_following = *following_rx.borrow_and_update();
         let view = view_rx.borrow_and_update().clone();
-        let mut awaited = view.awaited.clone();
+        let mut awaited = view.pending_steps.clone();
         if view.is_routing && !is_following {
             awaited.push("proxy");
         }
@@ -195,7 +195,7 @@ mod tests {
 
     fn progress(awaited: &[&'static str], undecided: bool) -> StartupProgress {
         StartupProgress {
-            awaited: awaited.to_vec(),
+            pending: awaited.to_vec(),
             joined: !awaited.contains(&"join") && !awaited.contains(&"start"),
             undecided,
         }
@@ -261,7 +261,7 @@ mod tests {
         ready_rx.wait_for(awaits("start")).await.unwrap();
         view_tx.send_replace(Arc::new(View {
             is_routing: true,
-            awaited: Vec::new(),
+            pending_steps: Vec::new(),
             ..view
         }));
         ready_rx.wait_for(awaits("proxy")).await.unwrap();

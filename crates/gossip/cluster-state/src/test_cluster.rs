@@ -18,8 +18,8 @@ use crate::{
     drains::Drain,
     member_meta::MemberMeta,
     replica::Replica,
-    route_ack::{Applied, RoutedState},
-    state_machine::{Action, Core, Counters},
+    route_ack::{AckResult, RoutedState},
+    state_machine::{Action, ClusterMachine, Counters},
     sync::anti_entropy,
     writer::claims_file::StoredClaims,
 };
@@ -32,7 +32,7 @@ const EXCHANGE_EVERY: Duration = Duration::from_secs(20);
 
 /// Why a host is paused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Sleep {
+pub(super) enum PauseKind {
     /// The machine is suspended, and its monotonic clock with it.
     Suspended,
     /// The process is stopped.
@@ -42,20 +42,20 @@ pub(super) enum Sleep {
 /// One simulated host.
 pub(super) struct Host {
     pub(super) name: String,
-    pub(super) core: Core,
+    pub(super) core: ClusterMachine,
     pub(super) counters: Arc<Counters>,
     /// Offset of the wall clock, in seconds.
     pub(super) error: i64,
     /// Total suspended time.
     suspended: Duration,
-    asleep: Option<Sleep>,
+    asleep: Option<PauseKind>,
     /// Drops all messages.
     pub(super) cut_off: bool,
     /// The hosts that this host regards as members.
     members: BTreeSet<usize>,
     exchanges: usize,
     /// Results of this host's confirmation queries.
-    pub(super) applied: Vec<(u64, Applied)>,
+    pub(super) applied: Vec<(u64, AckResult)>,
     /// The drains to store, as last requested.
     pub(super) kept: Option<Vec<Drain>>,
     /// The stored port claims, as of the host's last restart.
@@ -66,7 +66,7 @@ pub(super) struct Host {
 }
 
 /// The hosts, and the messages in transit between them.
-pub(super) struct Lab {
+pub(super) struct TestCluster {
     pub(super) hosts: Vec<Host>,
     base: Instant,
     at: Duration,
@@ -109,7 +109,7 @@ pub(super) fn checked(service: Service) -> LocalUpdate {
     }
 }
 
-impl Lab {
+impl TestCluster {
     /// Creates hosts with these offsets of their wall clocks, in seconds. Each announces its own
     /// service `s`. They do not know each other.
     pub(super) fn new(errors: &[i64]) -> Self {
@@ -129,7 +129,7 @@ impl Lab {
     /// Adds a host.
     pub(super) fn add(&mut self, error: i64) -> usize {
         let number = self.start(error);
-        self.command(number, Core::joined);
+        self.command(number, ClusterMachine::first_join_attempted);
         number
     }
 
@@ -139,7 +139,7 @@ impl Lab {
         let name = format!("h{number}");
         let counters = Arc::new(Counters::default());
         let replica = Replica::new(&name, "c", [], self.reading(error, Duration::ZERO));
-        let core = Core::new(replica, counters.clone(), number as u64);
+        let core = ClusterMachine::new(replica, counters.clone(), number as u64);
         self.hosts.push(Host {
             name,
             core,
@@ -173,7 +173,7 @@ impl Lab {
         host.local_claims.retain(|_, _| keeps_files);
         let replica = Replica::new(&host.name, "c", [SourceName::Static], now);
         let replica = replica.with_local_claims(host.local_claims.clone());
-        host.core = Core::new(replica, host.counters.clone(), number as u64);
+        host.core = ClusterMachine::new(replica, host.counters.clone(), number as u64);
         host.core.await_peers(now);
         host.members.clear();
         self.in_transit.retain(|(to, _)| *to != number);
@@ -197,7 +197,7 @@ impl Lab {
         }
     }
 
-    /// Ends [`Lab::isolate`].
+    /// Ends [`TestCluster::isolate`].
     pub(super) fn reconnect(&mut self, host: usize) {
         self.hosts[host].cut_off = false;
         self.rejoin(host, usize::from(host == 0));
@@ -236,7 +236,7 @@ impl Lab {
     /// Passes an update of discovery to a host.
     pub(super) fn local(&mut self, host: usize, update: LocalUpdate) {
         let now = self.now(host);
-        self.hosts[host].core.local(update, now);
+        self.hosts[host].core.handle_local_update(update, now);
         self.execute_actions(host);
     }
 
@@ -263,7 +263,7 @@ impl Lab {
         }
         let clock = |host| self.now(host).wall;
         let [greets, replies] = [host, through].map(|host| self.hosts[host].core.snapshot());
-        let greeting = anti_entropy::greeting(greets, clock(host));
+        let greeting = anti_entropy::hello_message(greets, clock(host));
         let reply = anti_entropy::reply(replies, &greeting, clock(through));
         for (to, state) in [(through, greeting), (host, reply)] {
             self.in_transit
@@ -281,8 +281,8 @@ impl Lab {
         }
     }
 
-    /// Stops a host until [`Lab::wake`].
-    pub(super) fn sleep(&mut self, host: usize, how: Sleep) {
+    /// Stops a host until [`TestCluster::wake`].
+    pub(super) fn sleep(&mut self, host: usize, how: PauseKind) {
         self.hosts[host].asleep = Some(how);
     }
 
@@ -295,7 +295,11 @@ impl Lab {
     }
 
     /// Calls a method of a host's core, and carries out its actions.
-    pub(super) fn command<T>(&mut self, host: usize, act: impl FnOnce(&mut Core, Now) -> T) -> T {
+    pub(super) fn command<T>(
+        &mut self,
+        host: usize,
+        act: impl FnOnce(&mut ClusterMachine, Now) -> T,
+    ) -> T {
         let now = self.now(host);
         let done = act(&mut self.hosts[host].core, now);
         self.execute_actions(host);
@@ -313,14 +317,14 @@ impl Lab {
         }
         let now = self.now(to);
         let host = &mut self.hosts[to];
-        host.core.suspended(host.suspended);
-        host.core.gossip(event, now);
+        host.core.set_suspended_total(host.suspended);
+        host.core.handle_gossip_event(event, now);
         self.execute_actions(to);
     }
 
     fn execute_actions(&mut self, from: usize) {
         let cut_off = self.hosts[from].cut_off;
-        for action in self.hosts[from].core.actions() {
+        for action in self.hosts[from].core.take_actions() {
             match action {
                 _ if cut_off => {}
                 Action::Broadcast {
@@ -368,7 +372,7 @@ impl Lab {
                 Action::Applied { number, applied } => {
                     self.hosts[from].applied.push((number, applied));
                 }
-                Action::Keep(drains) => self.hosts[from].kept = Some(drains),
+                Action::StoreDrains(drains) => self.hosts[from].kept = Some(drains),
                 Action::ExchangeTables { .. } | Action::MemberChanged(_) | Action::Changed(_) => {}
             }
         }
@@ -384,7 +388,8 @@ impl Lab {
             return;
         }
         let clock = |host| self.now(host).wall;
-        let opening = anti_entropy::opening(self.hosts[from].core.snapshot(), clock(from), None);
+        let opening =
+            anti_entropy::opening_message(self.hosts[from].core.snapshot(), clock(from), None);
         let reply = anti_entropy::reply(self.hosts[to].core.snapshot(), &opening, clock(to));
         for (to, state) in [(to, opening), (from, reply)] {
             let event = Event::RemoteState { state, join: false };
@@ -414,7 +419,7 @@ impl Lab {
         let at = self.at;
         let host = &mut self.hosts[number];
         if let Some(sleep) = host.asleep {
-            if sleep == Sleep::Suspended {
+            if sleep == PauseKind::Suspended {
                 host.suspended += STEP;
             }
             return;
@@ -422,12 +427,12 @@ impl Lab {
         let version = host.core.snapshot().version;
         if host.routes && host.routed != version {
             host.routed = version;
-            host.core.suspended(host.suspended);
+            host.core.set_suspended_total(host.suspended);
             let routed = RoutedState {
                 version,
                 ..RoutedState::default()
             };
-            host.core.routed(routed, now);
+            host.core.set_routed_state(routed, now);
             self.execute_actions(number);
         }
         let host = &mut self.hosts[number];
@@ -436,7 +441,7 @@ impl Lab {
             .next_deadline()
             .is_some_and(|due| due <= now.monotonic)
         {
-            host.core.suspended(host.suspended);
+            host.core.set_suspended_total(host.suspended);
             host.core.tick(now);
             self.execute_actions(number);
         }
@@ -491,14 +496,14 @@ pub(super) fn service(host: &str, id: &str, seconds: u64, status: Status) -> Ser
             port: 32768,
             service_port: 8080,
             ip: "10.0.0.1".into(),
-            access: catalog::Access::Public,
+            access: catalog::PortAccess::Public,
             claim_state: catalog::ClaimState::Holding,
         }]),
         updated: now(seconds).wall,
         proxy_mode: "http".into(),
         weight: None,
         locality: None,
-        traits: catalog::Traits::default(),
+        traits: catalog::Tags::default(),
         status,
     }
 }

@@ -3,12 +3,12 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use catalog::{DepartedHost, Homes, LocalHost, Service, Silence, Snapshot, json};
+use catalog::{DepartedHost, Homes, LocalHost, Service, SilenceStage, Snapshot, json};
 
 use memberlist::Member;
 use serde_json::value::RawValue;
 
-use crate::messages::{MemberEntry, News, SilentEntry, Welcome};
+use crate::messages::{MemberEntry, SilentEntry, Update, Welcome};
 
 /// Tracks the state last sent to a guest. The data is shared with the agent and with other guests'
 /// encoders.
@@ -38,17 +38,17 @@ impl DeltaEncoder {
 
     /// Returns the update since the last call. Assumes that the set of expelled hosts in `host`
     /// only grows.
-    pub(crate) fn news(
+    pub(crate) fn next_update(
         &mut self,
         catalog: &Arc<Snapshot>,
         members: &Arc<Vec<Member>>,
         host: &LocalHost,
-    ) -> News {
+    ) -> Update {
         let expelled = &host.tunnel_trust.expelled;
-        let mut news = News {
+        let mut news = Update {
             welcome: (!self.has_begun).then(|| self.welcome.clone()),
             expelled: (expelled.len() != self.expelled_count).then(|| expelled.clone()),
-            ..News::default()
+            ..Update::default()
         };
         self.has_begun = true;
         self.expelled_count = expelled.len();
@@ -86,14 +86,14 @@ impl DeltaEncoder {
         let mut visible = record.clone();
         if record
             .project()
-            .is_some_and(|project| !self.welcome.only.names(project))
+            .is_some_and(|project| !self.welcome.only.includes_name(project))
         {
             visible.traits.hide_project_services();
         }
         visible
     }
 
-    fn add_records(&self, news: &mut News, catalog: &Snapshot) {
+    fn add_records(&self, news: &mut Update, catalog: &Snapshot) {
         for difference in catalog.changes_since(&self.catalog) {
             // Filter both sides: a static instance may keep its ID but change its name.
             let before = difference.before.filter(|record| self.allows(record));
@@ -119,7 +119,7 @@ impl DeltaEncoder {
             SilentEntry {
                 name: name.to_string(),
                 address: host.address,
-                is_confirmed: host.stage == Silence::Confirmed,
+                is_confirmed: host.stage == SilenceStage::Confirmed,
                 records: allowed.filter_map(|record| self.encode(record)).collect(),
             }
         });
@@ -140,7 +140,7 @@ impl DeltaEncoder {
     }
 }
 
-fn add_members(news: &mut News, before: &[Member], after: &[Member]) {
+fn add_members(news: &mut Update, before: &[Member], after: &[Member]) {
     let mut former = BTreeMap::from_iter(before.iter().map(|member| (&*member.name, member)));
     for member in after {
         let known = former.remove(&*member.name);

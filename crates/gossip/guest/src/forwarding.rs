@@ -3,12 +3,12 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use catalog::{Protocol, ProxyMode, Scope, Timestamp};
+use catalog::{GuestScope, Protocol, ProxyMode, Timestamp};
 use routes::{Endpoint, PortKey, Route, Routes, View};
 
 use crate::{
-    ports::{LocalPorts, Offered, Offers, PortForward, PortState},
-    serving::{GuestStatus, Outputs, Serving},
+    ports::{LocalPorts, PortForward, PortKind, PortState, PortsByService},
+    serving::{GuestOutputs, GuestPublisher, GuestStatus},
 };
 
 /// A service, as the agent of this host knows it.
@@ -33,15 +33,15 @@ pub struct MemberPort {
     pub address: Option<SocketAddr>,
 }
 
-impl Outputs {
+impl GuestOutputs {
     /// Assigns local ports to `forwards` on the member `hostname`, and publishes their routes.
     pub fn forward(&self, hostname: &str, forwards: &[PortForward], services: &[MemberService]) {
-        let (offers, offered) = offers(hostname, services);
+        let (offers, offered) = ports_and_routes(hostname, services);
         let LocalPorts {
             mut ports,
             mut routes,
             ..
-        } = LocalPorts::of(forwards, &Scope::default(), &offers, &offered);
+        } = LocalPorts::assign(forwards, &GuestScope::default(), &offers, &offered);
         for port in ports
             .iter_mut()
             .filter(|port| port.state == PortState::Served)
@@ -59,7 +59,7 @@ impl Outputs {
         remove_loops(&mut routes);
         let number = self.plane_views_tx.borrow().routes.number + 1;
         routes.number = number;
-        self.plane_views_tx.send_replace(View::of_routes(routes));
+        self.plane_views_tx.send_replace(View::from_routes(routes));
         let status = GuestStatus {
             member: Some(hostname.to_owned()),
             until: Timestamp::EPOCH,
@@ -71,14 +71,17 @@ impl Outputs {
 }
 
 /// Returns the ports of the `services`, and routes to their addresses.
-fn offers<'a>(hostname: &str, services: &'a [MemberService]) -> (Offers<'a>, Routes) {
-    let (mut offers, mut routes) = (Offers::new(), Routes::default());
+fn ports_and_routes<'a>(
+    hostname: &str,
+    services: &'a [MemberService],
+) -> (PortsByService<'a>, Routes) {
+    let (mut offers, mut routes) = (PortsByService::new(), Routes::default());
     for MemberService { name, ports } in services {
         let kinds = offers.entry(name).or_default();
         for port in ports {
             let kind = match port.is_named {
-                true => Offered::Named,
-                false => Offered::ServicePort,
+                true => PortKind::Named,
+                false => PortKind::ServicePort,
             };
             let known = kinds.entry(port.key).or_insert(kind);
             *known = kind.min(*known);
@@ -100,7 +103,7 @@ fn offers<'a>(hostname: &str, services: &'a [MemberService]) -> (Offers<'a>, Rou
                 ..Route::default()
             };
             match (kind, port.key) {
-                (Offered::Named, key) => {
+                (PortKind::Named, key) => {
                     let named = Arc::make_mut(&mut routes.named).entry(name.clone());
                     Arc::make_mut(named.or_default()).ports.push((key, route));
                 }
@@ -119,7 +122,7 @@ fn offers<'a>(hostname: &str, services: &'a [MemberService]) -> (Offers<'a>, Rou
 fn remove_loops(routes: &mut Routes) {
     for by_port in [&mut routes.by_port, &mut routes.udp] {
         for (port, route) in &by_port.clone() {
-            let own = SocketAddr::new(Serving::BIND, *port);
+            let own = SocketAddr::new(GuestPublisher::BIND, *port);
             if route.instances().any(|endpoint| endpoint.address == own) {
                 by_port.remove(port);
             }

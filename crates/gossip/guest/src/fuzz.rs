@@ -5,8 +5,8 @@ use std::time::Instant;
 use routes::Routes;
 
 use crate::{
-    messages::{News, Report},
-    mirror::Mirror,
+    messages::{GuestReport, Update},
+    mirror::ClusterMirror,
 };
 
 /// Parses each line as a message from either side. Updates must yield routes, and a report must
@@ -14,17 +14,17 @@ use crate::{
 pub fn run(input: &[u8]) {
     let mut mirror = None;
     for line in input.split(|byte| *byte == b'\n') {
-        if let Ok(report) = serde_json::from_slice::<Report>(line) {
-            assert!(serde_json::from_slice::<Report>(&sys::json::encode(&report)).is_ok());
+        if let Ok(report) = serde_json::from_slice::<GuestReport>(line) {
+            assert!(serde_json::from_slice::<GuestReport>(&sys::json::encode(&report)).is_ok());
         }
-        let Ok(news) = serde_json::from_slice::<News>(line) else {
+        let Ok(news) = serde_json::from_slice::<Update>(line) else {
             continue;
         };
-        mirror = mirror.or_else(|| news.welcome.clone().map(Mirror::new));
+        mirror = mirror.or_else(|| news.welcome.clone().map(ClusterMirror::new));
         if let Some(mirror) = &mut mirror {
             mirror.apply(news);
             let snapshot = mirror.snapshot(1, |_| ([192, 0, 2, 1], 7946).into(), Instant::now());
-            drop(Routes::of(&snapshot));
+            drop(Routes::from_snapshot(&snapshot));
         }
     }
 }

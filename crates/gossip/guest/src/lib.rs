@@ -33,8 +33,8 @@ mod tests;
 pub use self::{
     forwarding::{MemberPort, MemberService},
     ports::{GuestPort, PortForward, PortState},
-    search::Search,
+    search::MemberSearch,
     server::GuestServer,
-    serving::{GuestStatus, Outputs, Serving, StatusReader},
+    serving::{GuestOutputs, GuestPublisher, GuestStatus, StatusReader},
     subscriber::Subscriber,
 };

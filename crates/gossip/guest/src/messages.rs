@@ -1,12 +1,12 @@
 //! Messages on a guest's connection, after the handshake. Keys may be added, but never changed.
 //!
-//! The member sends [`News`] whenever something changes, and in reply to each [`Report`]. An idle
+//! The member sends [`Update`] whenever something changes, and in reply to each [`GuestReport`]. An idle
 //! guest sends an empty report every few seconds, so each side notices when the other is gone.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
-use catalog::{DepartedHost, Fingerprint, Homes, Scope, Timestamp};
-use keys::trust::Refusal;
+use catalog::{DepartedHost, Fingerprint, GuestScope, Homes, Timestamp};
+use keys::trust::Rejection;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use traffic::GuestCalls;
@@ -16,12 +16,12 @@ pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(4);
 /// Timeout for a message that may contain all records.
 pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of services in a report.
-pub(crate) const REPORTED_MAX: usize = 256;
+pub(crate) const REPORTED_SERVICES_MAX: usize = 256;
 
 /// Changes since the member's last message. The first message contains the whole state.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct News {
+pub(crate) struct Update {
     /// The guest's invitation; only in the first message.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) welcome: Option<Welcome>,
@@ -51,7 +51,7 @@ pub(crate) struct News {
     pub(crate) homes: Option<Homes>,
     /// If set, the member is closing the connection for this reason.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) refusal: Option<Refusal>,
+    pub(crate) refusal: Option<Rejection>,
 }
 
 /// The guest's invitation, as stored in the cluster.
@@ -59,7 +59,7 @@ pub(crate) struct News {
 pub(crate) struct Welcome {
     pub(crate) name: String,
     pub(crate) until: Timestamp,
-    pub(crate) only: Scope,
+    pub(crate) only: GuestScope,
     pub(crate) cluster_name: String,
 }
 
@@ -85,13 +85,13 @@ pub(crate) struct SilentEntry {
 /// A guest's message to its member: a heartbeat, optionally with traffic counts.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Report {
+pub(crate) struct GuestReport {
     /// The guest's calls since the last message with this key, and its open connections.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) calls: Option<Vec<GuestCalls>>,
 }
 
-impl News {
+impl Update {
     /// Whether the update contains no changes.
     pub(crate) fn is_empty(&self) -> bool {
         let Self {

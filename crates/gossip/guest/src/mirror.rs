@@ -8,18 +8,18 @@ use std::{
 };
 
 use catalog::{
-    DepartedHost, Fingerprint, Homes, Service, Silence, SilentHost, Snapshot, State, TunnelHost,
-    Upkeep, json,
+    CatalogState, DepartedHost, ExpiryPolicy, Fingerprint, Homes, Service, SilenceStage,
+    SilentHost, Snapshot, TunnelHost, json,
 };
 use cluster_state::member_meta;
 use memberlist::{Member, NodeState, Versions};
 use serde_json::value::RawValue;
 
-use crate::messages::{News, SilentEntry, Welcome};
+use crate::messages::{SilentEntry, Update, Welcome};
 
 /// A guest's copy of the cluster state. It persists across connections.
 #[derive(Debug)]
-pub(crate) struct Mirror {
+pub(crate) struct ClusterMirror {
     pub(crate) welcome: Welcome,
     pub(crate) members: BTreeMap<String, Member>,
     pub(crate) expelled: BTreeSet<Fingerprint>,
@@ -30,7 +30,7 @@ pub(crate) struct Mirror {
     records: BTreeMap<(String, String), Arc<Service>>,
 }
 
-impl Mirror {
+impl ClusterMirror {
     pub(crate) fn new(welcome: Welcome) -> Self {
         Self {
             welcome,
@@ -43,7 +43,7 @@ impl Mirror {
         }
     }
 
-    pub(crate) fn apply(&mut self, news: News) {
+    pub(crate) fn apply(&mut self, news: Update) {
         let mut earlier = BTreeMap::new();
         if let Some(welcome) = news.welcome {
             self.welcome = welcome;
@@ -126,7 +126,7 @@ impl Mirror {
             true => format!("{name} (guest)"),
             false => name.clone(),
         };
-        let mut state = State::new(&own_name, &self.welcome.cluster_name);
+        let mut state = CatalogState::new(&own_name, &self.welcome.cluster_name);
         for record in self.records.values() {
             state.add_mirrored(record.clone(), now);
         }
@@ -142,7 +142,7 @@ impl Mirror {
         for name in self.members.keys() {
             snapshot
                 .members
-                .insert_mut(name.as_str().into(), Upkeep::Membership);
+                .insert_mut(name.as_str().into(), ExpiryPolicy::Membership);
         }
         for host in &self.dead {
             snapshot
@@ -154,8 +154,8 @@ impl Mirror {
                 address: entry.address,
                 instances: decode(&entry.records).map(Arc::new).collect(),
                 stage: match entry.is_confirmed {
-                    true => Silence::Confirmed,
-                    false => Silence::Alleged,
+                    true => SilenceStage::Confirmed,
+                    false => SilenceStage::Alleged,
                 },
                 // Unused for timing: the member decides when the grace period ends.
                 since: now,

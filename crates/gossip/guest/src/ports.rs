@@ -7,12 +7,12 @@ use std::{
     sync::Arc,
 };
 
-use catalog::{Protocol, ProxyMode, Scope, Snapshot};
-use problem::{Problem, shell_word};
+use catalog::{GuestScope, Protocol, ProxyMode, Snapshot};
+use problem::{Problem, shell_quote};
 use routes::{PortKey, Route, Routes};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use sys::text::{some_of, suggest::similar};
+use sys::text::{format_list, suggest::similar};
 
 /// Ports below this one need a privilege on most systems.
 const UNPRIVILEGED_MIN: u16 = 1024;
@@ -28,12 +28,12 @@ pub struct PortForward {
 
 impl PortForward {
     /// Whether this forward covers the given port of the service, by number or by naming no port.
-    pub fn means(&self, service: &str, port: u16) -> bool {
+    pub fn covers(&self, service: &str, port: u16) -> bool {
         self.service == service && self.port.is_none_or(|own| own == port)
     }
 
     /// Whether this forward names the given port of the service explicitly.
-    pub fn names(&self, service: &str, port: u16) -> bool {
+    pub fn names_port(&self, service: &str, port: u16) -> bool {
         self.service == service && self.port == Some(port)
     }
 }
@@ -140,10 +140,15 @@ impl GuestPort {
     /// Returns the problem that explains why the port is not served, if it is not.
     pub fn problem(&self) -> Option<Problem> {
         let problem = Problem::failed("guest", format!("{self} is not served")).about(self);
-        let (service, detail) = (shell_word(&self.service), &self.detail);
+        let (service, detail) = (shell_quote(&self.service), &self.detail);
         let port = self.port.unwrap_or_default();
         let connect = |local: &str| format!("sidecar connect {local}{service}:{port}");
-        let elsewhere = || connect(&format!("{}:", other_port(self.local_port.unwrap_or(port))));
+        let elsewhere = || {
+            connect(&format!(
+                "{}:",
+                suggest_port(self.local_port.unwrap_or(port))
+            ))
+        };
         Some(match self.state {
             PortState::Served => return None,
             PortState::Unasked => problem.because("it was not requested").run(match port {
@@ -164,7 +169,7 @@ impl GuestPort {
 }
 
 /// Returns a local port to suggest in place of one that cannot be opened.
-fn other_port(port: u16) -> u16 {
+fn suggest_port(port: u16) -> u16 {
     match port {
         ..UNPRIVILEGED_MIN => port + 8000,
         _ => port.checked_add(10_000).unwrap_or_else(|| port - 10_000),
@@ -173,17 +178,17 @@ fn other_port(port: u16) -> u16 {
 
 /// Kind of an offered port. A service port wins over a named port of the same number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Offered {
+pub(crate) enum PortKind {
     ServicePort,
     Named,
 }
 
 /// The ports of the instances that exist or are down, by the name of their service.
-pub(crate) type Offers<'a> = BTreeMap<&'a str, BTreeMap<PortKey, Offered>>;
+pub(crate) type PortsByService<'a> = BTreeMap<&'a str, BTreeMap<PortKey, PortKind>>;
 
-pub(crate) fn offers(snapshot: &Snapshot) -> Offers<'_> {
-    let mut offers = Offers::new();
-    let existing = snapshot.listed();
+pub(crate) fn ports_by_service(snapshot: &Snapshot) -> PortsByService<'_> {
+    let mut offers = PortsByService::new();
+    let existing = snapshot.services_including_departed();
     for instance in
         existing.filter(|instance| !instance.is_tombstone() || snapshot.is_down(instance))
     {
@@ -193,8 +198,8 @@ pub(crate) fn offers(snapshot: &Snapshot) -> Offers<'_> {
                 continue;
             };
             let (number, kind) = match port.is_named() {
-                true => (port.port, Offered::Named),
-                false => (port.service_port, Offered::ServicePort),
+                true => (port.port, PortKind::Named),
+                false => (port.service_port, PortKind::ServicePort),
             };
             let known = ports.entry((protocol, number)).or_insert(kind);
             *known = kind.min(*known);
@@ -219,10 +224,10 @@ pub(crate) struct LocalPorts<'a> {
 impl<'a> LocalPorts<'a> {
     /// Assigns local ports to `forwards`. Without any forwards, each service port gets the same
     /// number locally.
-    pub(crate) fn of(
+    pub(crate) fn assign(
         forwards: &[PortForward],
-        only: &Scope,
-        offers: &Offers<'_>,
+        only: &GuestScope,
+        offers: &PortsByService<'_>,
         offered: &'a Routes,
     ) -> Self {
         let mut local = Self {
@@ -231,7 +236,7 @@ impl<'a> LocalPorts<'a> {
             routes: Routes {
                 named: offered.named.clone(),
                 scrapes: offered.scrapes.clone(),
-                lasting: offered.lasting.clone(),
+                retained_instances: offered.retained_instances.clone(),
                 former_addresses: offered.former_addresses.clone(),
                 homes: offered.homes.clone(),
                 tunnels: offered.tunnels.clone(),
@@ -241,12 +246,12 @@ impl<'a> LocalPorts<'a> {
             holders: HashMap::new(),
         };
         for forward in forwards {
-            local.grant(forward, only, offers);
+            local.add_forward(forward, only, offers);
         }
         if forwards.is_empty() {
             // Several services may claim a service port.
             for protocol in [Protocol::Tcp, Protocol::Udp] {
-                let owners = offered.of_protocol(protocol).iter();
+                let owners = offered.for_protocol(protocol).iter();
                 local.holders.extend(owners.map(|(port, route)| {
                     ((protocol, *port), (route.service.clone(), Some(*port)))
                 }));
@@ -255,7 +260,7 @@ impl<'a> LocalPorts<'a> {
                 for (port, kind) in ports {
                     // Named ports get no local port automatically: several projects may have a port
                     // 5432.
-                    let local_port = (*kind == Offered::ServicePort).then_some(port.1);
+                    let local_port = (*kind == PortKind::ServicePort).then_some(port.1);
                     local.add(service, *port, *kind, local_port);
                 }
             }
@@ -263,7 +268,12 @@ impl<'a> LocalPorts<'a> {
         local
     }
 
-    fn grant(&mut self, forward: &PortForward, only: &Scope, offers: &Offers<'_>) {
+    fn add_forward(
+        &mut self,
+        forward: &PortForward,
+        only: &GuestScope,
+        offers: &PortsByService<'_>,
+    ) {
         let offered = offers.get(&*forward.service);
         let all = || offered.into_iter().flatten();
         let meant =
@@ -272,12 +282,12 @@ impl<'a> LocalPorts<'a> {
         let (state, detail) = match (meant().count(), offered) {
             _ if !only.allows_name(&forward.service, true) => (
                 PortState::Forbidden,
-                with_similar(&only.to_string(), &forward.service, offers),
+                with_suggestions(&only.to_string(), &forward.service, offers),
             ),
             // The member would not reveal a service with this name outside the project.
-            (0, None) if !only.names(&forward.service) => (
+            (0, None) if !only.includes_name(&forward.service) => (
                 PortState::Missing,
-                with_similar(
+                with_suggestions(
                     "no project that the invitation allows runs this service",
                     &forward.service,
                     offers,
@@ -285,15 +295,15 @@ impl<'a> LocalPorts<'a> {
             ),
             (0, None) => (
                 PortState::Missing,
-                with_similar("no host runs this service", &forward.service, offers),
+                with_suggestions("no host runs this service", &forward.service, offers),
             ),
             (0, Some(_)) if numbers.is_empty() => (PortState::Missing, "it has no port".to_owned()),
             (0, Some(_)) => (
                 PortState::Missing,
-                format!("it has only port {}", some_of(numbers)),
+                format!("it has only port {}", format_list(numbers)),
             ),
             _ if forward.local_port.is_some() && forward.port.is_none() && numbers.len() > 1 => {
-                (PortState::Ambiguous, some_of(numbers))
+                (PortState::Ambiguous, format_list(numbers))
             }
             _ => {
                 for (port, kind) in meant() {
@@ -316,12 +326,12 @@ impl<'a> LocalPorts<'a> {
             detail,
         };
         if let Some(local_port) = port.local_port {
-            self.hold((Protocol::Tcp, local_port), &mut port, None);
+            self.claim_local_port((Protocol::Tcp, local_port), &mut port, None);
         }
         self.ports.push(port);
     }
 
-    fn add(&mut self, service: &str, key: PortKey, kind: Offered, local_port: Option<u16>) {
+    fn add(&mut self, service: &str, key: PortKey, kind: PortKind, local_port: Option<u16>) {
         let mut port = GuestPort {
             service: service.to_owned(),
             port: Some(key.1),
@@ -338,30 +348,30 @@ impl<'a> LocalPorts<'a> {
             };
             // As on a member, a port in mode tcp refuses its clients while it has no instance.
             let route = route.filter(|route| !route.is_vacant() || route.mode != ProxyMode::Tcp);
-            self.hold((key.0, local_port), &mut port, route);
+            self.claim_local_port((key.0, local_port), &mut port, route);
         }
         if !self.ports.contains(&port) {
             self.ports.push(port);
         }
     }
 
-    fn route(&self, service: &str, (protocol, number): PortKey, kind: Offered) -> Option<Route> {
+    fn route(&self, service: &str, (protocol, number): PortKey, kind: PortKind) -> Option<Route> {
         match kind {
-            Offered::Named => self
+            PortKind::Named => self
                 .offered
                 .named
                 .get(service)?
                 .route((protocol, number))
                 .cloned(),
-            Offered::ServicePort => {
-                let route = self.offered.of_protocol(protocol).get(&number)?;
+            PortKind::ServicePort => {
+                let route = self.offered.for_protocol(protocol).get(&number)?;
                 (route.service == service).then(|| Route::clone(route))
             }
         }
     }
 
     /// Assigns a local port to `port`, unless another service's port has it.
-    fn hold(&mut self, local: PortKey, port: &mut GuestPort, route: Option<Route>) {
+    fn claim_local_port(&mut self, local: PortKey, port: &mut GuestPort, route: Option<Route>) {
         let claim = (port.service.clone(), port.port);
         let holder = self.holders.entry(local).or_insert_with(|| claim.clone());
         if *holder != claim {
@@ -378,10 +388,10 @@ impl<'a> LocalPorts<'a> {
 }
 
 /// Adds the services that a user may have meant by `name` to a `detail`.
-fn with_similar(detail: &str, name: &str, offers: &Offers<'_>) -> String {
+fn with_suggestions(detail: &str, name: &str, offers: &PortsByService<'_>) -> String {
     let meant = similar(name, &Vec::from_iter(offers.keys().copied()));
     match meant.is_empty() {
         true => detail.to_owned(),
-        false => format!("{detail}; did you mean {}?", some_of(meant)),
+        false => format!("{detail}; did you mean {}?", format_list(meant)),
     }
 }

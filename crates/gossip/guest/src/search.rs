@@ -11,15 +11,15 @@ use std::{
 use catalog::Fingerprint;
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use keys::{
-    guest_connection::{ConnectError, GuestHost},
-    peer_connection::{PeerConnection, Purpose},
-    trust::Refusal,
+    guest_connection::{ConnectError, GuestClient},
+    peer_connection::{GuestPurpose, PeerConnection},
+    trust::Rejection,
 };
 use net::connector::{Address, Deadline, Dialer};
 use problem::{Problem, Reporter};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::mirror::Mirror;
+use crate::mirror::ClusterMirror;
 
 /// Timeout for connecting, and again for the handshake and hello messages.
 const STEP_TIMEOUT: Duration = Duration::from_secs(4);
@@ -28,10 +28,10 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(4);
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of addresses tried per round, and the head start of each over the next.
 const ROUND_ATTEMPTS: usize = 4;
-const LEAD: Duration = Duration::from_millis(100);
+const ATTEMPT_STAGGER: Duration = Duration::from_millis(100);
 /// Maximum number of hosts that are tested at a time, and the time until a failed test is repeated.
 const PROBES_MAX: usize = 16;
-const PROBE_PAUSE: Duration = Duration::from_secs(600);
+const PROBE_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// A connection that a member has accepted.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ pub(crate) struct GuestConnection {
     /// The guest's address in that connection.
     pub(crate) source: IpAddr,
     /// How long the three round trips of connection setup took.
-    pub(crate) took: Duration,
+    pub(crate) setup_time: Duration,
 }
 
 type Attempts =
@@ -52,8 +52,8 @@ type Attempts =
 
 /// Finds a member that accepts this guest.
 #[derive(Debug)]
-pub struct Search {
-    guest: GuestHost,
+pub struct MemberSearch {
+    guest: GuestClient,
     dialer: Dialer,
     /// The addresses from the guest's join line. Members may be reachable only at these.
     seeds: Vec<Address>,
@@ -62,9 +62,9 @@ pub struct Search {
     next_round: Instant,
 }
 
-impl Search {
+impl MemberSearch {
     /// Creates the search of a guest that begins with these `seeds`, at least one.
-    pub fn new(guest: GuestHost, dialer: Dialer, seeds: Vec<Address>) -> Self {
+    pub fn new(guest: GuestClient, dialer: Dialer, seeds: Vec<Address>) -> Self {
         Self {
             guest,
             dialer,
@@ -77,7 +77,7 @@ impl Search {
     fn attempt(
         &self,
         address: Address,
-        purpose: Purpose,
+        purpose: GuestPurpose,
         delay: Duration,
         expelled: BTreeSet<Fingerprint>,
     ) -> BoxFuture<'static, (Address, Result<GuestConnection, ConnectError>)> {
@@ -98,7 +98,7 @@ impl Search {
                     member,
                     address,
                     source,
-                    took: began.elapsed(),
+                    setup_time: began.elapsed(),
                 })
             };
             let outcome = connecting.await;
@@ -112,8 +112,8 @@ impl Search {
     /// If the invitation has ended.
     pub(crate) async fn find(
         &mut self,
-        mirror: Option<&Mirror>,
-    ) -> Result<GuestConnection, Refusal> {
+        mirror: Option<&ClusterMirror>,
+    ) -> Result<GuestConnection, Rejection> {
         let expelled = mirror
             .map(|mirror| mirror.expelled.clone())
             .unwrap_or_default();
@@ -128,7 +128,7 @@ impl Search {
                 () = sleep_until(self.next_round) => {
                     self.next_round = Instant::now() + ROUND_INTERVAL;
                     for (position, address) in (0..).zip(self.round(&mut candidates)) {
-                        attempts.push(self.attempt(address, Purpose::Follow, LEAD * position, expelled.clone()));
+                        attempts.push(self.attempt(address, GuestPurpose::Follow, ATTEMPT_STAGGER * position, expelled.clone()));
                     }
                     continue;
                 }
@@ -153,20 +153,20 @@ impl Search {
                 continue;
             }
             let is_unknown = |error: &ConnectError| {
-                matches!(error, ConnectError::Refused(Refusal::UnknownGuest))
+                matches!(error, ConnectError::Refused(Rejection::UnknownGuest))
             };
             // Only before the first connection: later, these addresses may belong to unrelated
             // hosts in another network.
             if mirror.is_none() && errors.values().all(is_unknown) {
-                return Err(Refusal::Forgotten);
+                return Err(Rejection::Forgotten);
             }
-            reporter.set([no_member(&errors)]);
+            reporter.set([no_member_problem(&errors)]);
         }
     }
 
     /// Returns the addresses to try besides the last one.
-    fn candidates(&self, mirror: Option<&Mirror>) -> VecDeque<Address> {
-        let members = mirror.into_iter().flat_map(Mirror::servers);
+    fn candidates(&self, mirror: Option<&ClusterMirror>) -> VecDeque<Address> {
+        let members = mirror.into_iter().flat_map(ClusterMirror::servers);
         let members = members.map(|member| address_of(member.addr));
         let others = members.filter(|address| !self.seeds.contains(address));
         let all = self.seeds.iter().cloned().chain(others);
@@ -191,7 +191,7 @@ fn address_of(socket: SocketAddr) -> Address {
     }
 }
 
-fn no_member(errors: &BTreeMap<String, ConnectError>) -> Problem {
+fn no_member_problem(errors: &BTreeMap<String, ConnectError>) -> Problem {
     let causes = errors.iter().map(|(address, error)| match error {
         // All three causes look the same: the connection is closed without a response.
         ConnectError::Failed(error) if is_closed(error) => {
@@ -224,37 +224,37 @@ fn is_closed(error: &io::Error) -> bool {
 
 /// Result of probing an address.
 #[derive(Debug)]
-enum Reach {
+enum ProbeResult {
     Testing,
     /// The host with this name serves the guest at the address.
     Host(String),
     /// No host serves the guest at the address. The probe is repeated at this time.
-    Nobody(Instant),
+    Unreachable(Instant),
 }
 
 /// Probes of the hosts that have instances, for the duration of one connection to a member.
 #[derive(Debug, Default)]
 pub(crate) struct Probes {
     /// Probe results, by `host:port`.
-    reach: HashMap<String, Reach>,
+    reach: HashMap<String, ProbeResult>,
     running: Attempts,
 }
 
 impl Probes {
     /// Starts the probes that are due. The connected `member` is skipped.
-    pub(crate) fn start(&mut self, search: &Search, mirror: &Mirror, member: &str) {
+    pub(crate) fn start(&mut self, search: &MemberSearch, mirror: &ClusterMirror, member: &str) {
         let now = Instant::now();
         self.reach
-            .retain(|_, reach| !matches!(reach, Reach::Nobody(until) if *until <= now));
+            .retain(|_, reach| !matches!(reach, ProbeResult::Unreachable(until) if *until <= now));
         let hosts = mirror.servers();
         for host in hosts.filter(|host| host.name != member && mirror.has_instance_on(&host.name)) {
             let address = address_of(host.addr);
             if self.running.len() < PROBES_MAX && !self.reach.contains_key(&address.authority()) {
-                self.reach.insert(address.authority(), Reach::Testing);
+                self.reach.insert(address.authority(), ProbeResult::Testing);
                 let expelled = mirror.expelled.clone();
                 self.running.push(search.attempt(
                     address,
-                    Purpose::Probe,
+                    GuestPurpose::Probe,
                     Duration::ZERO,
                     expelled,
                 ));
@@ -268,17 +268,17 @@ impl Probes {
         let (address, outcome) = self.running.next().await?;
         let has_found = outcome.is_ok();
         let reach = match outcome {
-            Ok(connection) => Reach::Host(connection.member),
-            Err(_) => Reach::Nobody(Instant::now() + PROBE_PAUSE),
+            Ok(connection) => ProbeResult::Host(connection.member),
+            Err(_) => ProbeResult::Unreachable(Instant::now() + PROBE_RETRY_DELAY),
         };
         self.reach.insert(address.authority(), reach);
         Some(has_found)
     }
 
     /// Returns the address of a host if the guest reaches it there, and the host still serves guests.
-    pub(crate) fn direct(&self, mirror: &Mirror, name: &str) -> Option<SocketAddr> {
+    pub(crate) fn direct_address(&self, mirror: &ClusterMirror, name: &str) -> Option<SocketAddr> {
         let host = mirror.server(name)?;
         let reach = self.reach.get(&address_of(host.addr).authority())?;
-        matches!(reach, Reach::Host(found) if found == name).then_some(host.addr)
+        matches!(reach, ProbeResult::Host(found) if found == name).then_some(host.addr)
     }
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 use catalog::Fingerprint;
 use keys::{
     guest_connection::IncomingGuest, peer_connection::PeerConnection, roster::Guest,
-    store::KeyStore, trust::Refusal,
+    store::KeyStore, trust::Rejection,
 };
 use memberlist::Handle;
 use routes::View;
@@ -19,7 +19,9 @@ use traffic::{GuestCalls, HostTraffic};
 
 use crate::{
     delta_encoder::DeltaEncoder,
-    messages::{News, REPORT_INTERVAL, REPORTED_MAX, Report, TRANSFER_TIMEOUT, Welcome},
+    messages::{
+        GuestReport, REPORT_INTERVAL, REPORTED_SERVICES_MAX, TRANSFER_TIMEOUT, Update, Welcome,
+    },
 };
 
 /// Maximum number of connections. Further guests turn to other members.
@@ -27,9 +29,9 @@ const CONNECTIONS_MAX: usize = 1024;
 /// Guest connections may use at most one in this many of the agent's file descriptors.
 const DESCRIPTOR_SHARE: usize = 4;
 /// Timeout for sending the hello message, which fits into any socket buffer.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time without a report after which a guest counts as gone. It may be receiving all records meanwhile.
-const SILENCE_MAX: Duration = TRANSFER_TIMEOUT.saturating_add(REPORT_INTERVAL);
+const IDLE_TIMEOUT: Duration = TRANSFER_TIMEOUT.saturating_add(REPORT_INTERVAL);
 /// Maximum length of a report.
 const REPORT_BYTES_MAX: usize = 256 << 10;
 
@@ -72,38 +74,38 @@ impl GuestServer {
     }
 
     async fn receive(self, incoming: IncomingGuest, has_room: bool) -> io::Result<()> {
-        let greeting = incoming.greet(&self.store, has_room && self.is_current());
-        let Some(mut connection) = timeout(GREETING_TIMEOUT, greeting).await?? else {
+        let greeting = incoming.send_hello(&self.store, has_room && self.is_current());
+        let Some(mut connection) = timeout(HELLO_TIMEOUT, greeting).await?? else {
             return Ok(());
         };
         let refusal = Some(self.serve(&mut connection).await?);
         send(
             &mut connection,
-            &News {
+            &Update {
                 refusal,
-                ..News::default()
+                ..Update::default()
             },
         )
         .await
     }
 
     /// Looks up the guest, and checks that this host may still serve it.
-    fn judge(&self, guest: Fingerprint) -> Result<Guest, Refusal> {
-        let guest = self.store.judge_guest(guest)?;
+    fn authorize(&self, guest: Fingerprint) -> Result<Guest, Rejection> {
+        let guest = self.store.authorize_guest(guest)?;
         self.is_current()
             .then_some(guest)
-            .ok_or(Refusal::NotServing)
+            .ok_or(Rejection::NotServing)
     }
 
     /// Sends updates and receives reports until this host rejects the guest.
-    async fn serve(mut self, connection: &mut PeerConnection) -> io::Result<Refusal> {
+    async fn serve(mut self, connection: &mut PeerConnection) -> io::Result<Rejection> {
         let (mut trust_rx, mut members_rx) =
             (self.store.subscribe(), self.gossip.members_changed());
-        let guest = match self.judge(connection.peer) {
+        let guest = match self.authorize(connection.peer) {
             Ok(guest) => guest,
             Err(refusal) => return Ok(refusal),
         };
-        let traffic = self.traffic.of_guest(guest.name.clone());
+        let traffic = self.traffic.for_guest(guest.name.clone());
         let mut encoder = DeltaEncoder::new(Welcome {
             name: guest.name.clone(),
             until: guest.access.until,
@@ -113,12 +115,12 @@ impl GuestServer {
         let (mut is_reply_due, mut heard) = (false, Instant::now());
         loop {
             // This also runs after each report, so the invitation's expiry needs no timer.
-            if let Err(refusal) = self.judge(connection.peer) {
+            if let Err(refusal) = self.authorize(connection.peer) {
                 return Ok(refusal);
             }
             let view = self.views_rx.borrow_and_update().clone();
             let members = members_rx.borrow_and_update().clone();
-            let news = encoder.news(&view.catalog, &members, &view.host);
+            let news = encoder.next_update(&view.catalog, &members, &view.host);
             drop(view);
             if is_reply_due || !news.is_empty() {
                 send(connection, &news).await?;
@@ -126,13 +128,13 @@ impl GuestServer {
             is_reply_due = false;
             tokio::select! {
                 biased;
-                report = connection.receive_up_to::<Report>(REPORT_BYTES_MAX) => {
+                report = connection.receive_up_to::<GuestReport>(REPORT_BYTES_MAX) => {
                     if let Some(calls) = report?.calls {
-                        traffic.add(&self.plausible(calls, &guest));
+                        traffic.add(&self.filter_allowed_calls(calls, &guest));
                     }
                     (is_reply_due, heard) = (true, Instant::now());
                 }
-                () = sleep_until(heard + SILENCE_MAX) => return Err(io::ErrorKind::TimedOut.into()),
+                () = sleep_until(heard + IDLE_TIMEOUT) => return Err(io::ErrorKind::TimedOut.into()),
                 Ok(()) = self.views_rx.changed() => {}
                 Ok(()) = members_rx.changed() => {}
                 Ok(()) = trust_rx.changed() => {}
@@ -142,18 +144,18 @@ impl GuestServer {
 
     /// Keeps only calls to services that the guest may use, so that it cannot add arbitrary names
     /// to the cluster's traffic stats.
-    fn plausible(&self, mut calls: Vec<GuestCalls>, guest: &Guest) -> Vec<GuestCalls> {
+    fn filter_allowed_calls(&self, mut calls: Vec<GuestCalls>, guest: &Guest) -> Vec<GuestCalls> {
         let catalog = self.views_rx.borrow().catalog.clone();
         let allowed = catalog
             .services()
             .filter(|record| guest.access.only.allows(record));
         let names = BTreeSet::from_iter(allowed.map(|record| &*record.name));
-        calls.truncate(REPORTED_MAX);
+        calls.truncate(REPORTED_SERVICES_MAX);
         calls.retain(|calls| names.contains(&*calls.service));
         calls
     }
 }
 
-async fn send(connection: &mut PeerConnection, news: &News) -> io::Result<()> {
+async fn send(connection: &mut PeerConnection, news: &Update) -> io::Result<()> {
     timeout(TRANSFER_TIMEOUT, connection.send(news)).await?
 }

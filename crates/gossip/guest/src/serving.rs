@@ -17,8 +17,8 @@ use sys::journal::{Journal, SharedJournal};
 use tokio::sync::watch;
 
 use crate::{
-    mirror::Mirror,
-    ports::{GuestPort, LocalPorts, PortForward, PortState, offers},
+    mirror::ClusterMirror,
+    ports::{GuestPort, LocalPorts, PortForward, PortState, ports_by_service},
 };
 
 /// Status of a guest.
@@ -35,7 +35,7 @@ pub struct GuestStatus {
 }
 
 /// The network paths from a guest to the hosts, during one connection.
-pub(crate) struct Link<'a> {
+pub(crate) struct MemberLink<'a> {
     /// Name of the member.
     pub(crate) member: &'a str,
     /// Address at which the guest reaches the member.
@@ -48,7 +48,7 @@ pub(crate) struct Link<'a> {
 
 /// Channels for everything that a guest publishes.
 #[derive(Debug)]
-pub struct Outputs {
+pub struct GuestOutputs {
     /// The catalog, with routes keyed by the cluster's ports.
     pub views_tx: watch::Sender<Arc<View>>,
     /// The catalog, with routes keyed by local ports, for the proxy.
@@ -56,13 +56,13 @@ pub struct Outputs {
     /// The members of the cluster.
     pub members_tx: watch::Sender<Arc<Vec<Member>>>,
     /// The readiness conditions that are still pending.
-    pub awaited_tx: watch::Sender<Vec<&'static str>>,
+    pub pending_tx: watch::Sender<Vec<&'static str>>,
     /// The changes of instances.
     pub changes: SharedJournal<Change>,
-    pub(crate) intended_tx: watch::Sender<Intended>,
+    pub(crate) intended_tx: watch::Sender<IntendedStatus>,
 }
 
-impl Outputs {
+impl GuestOutputs {
     /// Creates the outputs of a guest that keeps this many changes.
     pub fn new(changes_max: usize) -> Self {
         let no_view = || watch::Sender::new(Arc::new(View::empty("", "")));
@@ -70,7 +70,7 @@ impl Outputs {
             views_tx: no_view(),
             plane_views_tx: no_view(),
             members_tx: watch::Sender::default(),
-            awaited_tx: watch::Sender::new(vec![View::CHANGES]),
+            pending_tx: watch::Sender::new(vec![View::CHANGES]),
             changes: SharedJournal::new(Journal::new(changes_max)),
             intended_tx: watch::Sender::default(),
         }
@@ -87,26 +87,26 @@ impl Outputs {
 
 /// A routes version number, and the status that the guest would have with those routes if all ports
 /// could be opened.
-pub(crate) type Intended = Option<(u64, GuestStatus)>;
+pub(crate) type IntendedStatus = Option<(u64, GuestStatus)>;
 
 /// Derives the outputs from the state of a guest.
 #[derive(Debug)]
-pub struct Serving {
-    outputs: Outputs,
+pub struct GuestPublisher {
+    outputs: GuestOutputs,
     forwards: Vec<PortForward>,
     host: LocalHost,
     deriver: Option<RouteDeriver>,
     version: u64,
 }
 
-impl Serving {
+impl GuestPublisher {
     /// Address of the local ports.
     pub const BIND: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
     /// Secondary address of the local ports, which most clients try first for `localhost`.
-    pub const TWIN_BIND: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
+    pub const SECONDARY_BIND: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
 
     /// Creates the publisher for the guest with this join line.
-    pub fn new(line: &GuestLine, forwards: Vec<PortForward>, outputs: Outputs) -> Self {
+    pub fn new(line: &GuestLine, forwards: Vec<PortForward>, outputs: GuestOutputs) -> Self {
         let host = LocalHost {
             bind: Some(Self::BIND),
             tunnel_keys: vec![line.pass_key()],
@@ -126,7 +126,7 @@ impl Serving {
         }
     }
 
-    pub(crate) fn publish(&mut self, mirror: &Mirror, link: &Link<'_>) {
+    pub(crate) fn publish(&mut self, mirror: &ClusterMirror, link: &MemberLink<'_>) {
         self.version += 1;
         let entrance = |host: &str| (link.direct)(host).unwrap_or(link.address);
         let catalog = Arc::new(mirror.snapshot(self.version, entrance, Instant::now()));
@@ -141,7 +141,7 @@ impl Serving {
             .map_or(link.address, |member| member.addr);
         let deriver = self
             .deriver
-            .get_or_insert_with(|| RouteDeriver::of_host_at(advertised.ip()).quiet());
+            .get_or_insert_with(|| RouteDeriver::for_host_at(advertised.ip()).quiet());
         let routes = deriver.derive(&catalog, &self.host);
 
         let only = &mirror.welcome.only;
@@ -149,15 +149,15 @@ impl Serving {
             ports,
             routes: mut local,
             ..
-        } = LocalPorts::of(&self.forwards, only, &offers(&catalog), &routes);
-        add_detours(&mut local, link.address);
+        } = LocalPorts::assign(&self.forwards, only, &ports_by_service(&catalog), &routes);
+        add_relay_fallbacks(&mut local, link.address);
         local.number = self.version;
         let view = View {
             catalog: catalog.clone(),
             routes,
             host: Arc::new(self.host.clone()),
             is_routing: true,
-            awaited: Vec::new(),
+            pending_steps: Vec::new(),
         };
         let outputs = &self.outputs;
         let routes = Arc::new(local);
@@ -172,7 +172,7 @@ impl Serving {
         if before.is_routing {
             self.record_changes(&before.catalog, &catalog);
         }
-        outputs.awaited_tx.send_replace(Vec::new());
+        outputs.pending_tx.send_replace(Vec::new());
         let status = GuestStatus {
             member: Some(link.member.to_owned()),
             until: mirror.welcome.until,
@@ -203,8 +203,8 @@ impl Serving {
     }
 
     /// Marks the state as possibly out of date.
-    pub(crate) fn lose_member(&self) {
-        self.outputs.awaited_tx.send_replace(vec![View::CHANGES]);
+    pub(crate) fn mark_disconnected(&self) {
+        self.outputs.pending_tx.send_replace(vec![View::CHANGES]);
         self.outputs.intended_tx.send_modify(|intended| {
             if let Some((_, status)) = intended {
                 status.member = None;
@@ -215,7 +215,7 @@ impl Serving {
 
 /// For each instance that the guest reaches directly, adds the path through the member to the
 /// route's reserve. The proxy then falls back to it by itself when the direct path fails.
-fn add_detours(routes: &mut Routes, member: SocketAddr) {
+fn add_relay_fallbacks(routes: &mut Routes, member: SocketAddr) {
     let add = |route: &mut Route| {
         let direct = route
             .instances()
@@ -242,7 +242,7 @@ fn add_detours(routes: &mut Routes, member: SocketAddr) {
 /// Reader of the status of a guest.
 #[derive(Debug, Clone)]
 pub struct StatusReader {
-    intended_rx: watch::Receiver<Intended>,
+    intended_rx: watch::Receiver<IntendedStatus>,
     plane_rx: watch::Receiver<Arc<PlaneStatus>>,
 }
 
@@ -262,8 +262,8 @@ impl StatusReader {
             } else if listener.is_twin_taken {
                 port.detail = format!(
                     "localhost:{local} is used by another program, at {}: use {}:{local}",
-                    Serving::TWIN_BIND,
-                    Serving::BIND
+                    GuestPublisher::SECONDARY_BIND,
+                    GuestPublisher::BIND
                 );
             }
         }

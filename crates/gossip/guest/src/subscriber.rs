@@ -5,9 +5,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use keys::{guest_connection::ConnectError, trust::Refusal};
+use keys::{guest_connection::ConnectError, trust::Rejection};
 use net::interfaces::source_towards;
-use proxy::builtin::Paths;
+use proxy::builtin::GuestTunnels;
 use tokio::{
     sync::mpsc,
     time::{Instant, MissedTickBehavior, interval, timeout},
@@ -16,14 +16,14 @@ use tracing::{debug, info};
 use traffic::{GuestCalls, HostTraffic};
 
 use crate::{
-    messages::{News, REPORT_INTERVAL, REPORTED_MAX, Report, TRANSFER_TIMEOUT},
-    mirror::Mirror,
-    search::{GuestConnection, Probes, Search},
-    serving::{Link, Serving},
+    messages::{GuestReport, REPORT_INTERVAL, REPORTED_SERVICES_MAX, TRANSFER_TIMEOUT, Update},
+    mirror::ClusterMirror,
+    search::{GuestConnection, MemberSearch, Probes},
+    serving::{GuestPublisher, MemberLink},
 };
 
 /// How often to check for a clock jump or a network change. The checks send no traffic.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A gap this long between two checks means that the machine was asleep. The monotonic clock may
 /// stop during sleep.
 const SLEEP_MIN: Duration = Duration::from_secs(3);
@@ -34,11 +34,11 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
 #[derive(Debug)]
 pub struct Subscriber {
     /// Finds members.
-    pub search: Search,
+    pub search: MemberSearch,
     /// Receives the state.
-    pub serving: Serving,
+    pub serving: GuestPublisher,
     /// The tunnels of the guest's proxy.
-    pub paths: Paths,
+    pub paths: GuestTunnels,
     /// The calls of the guest's clients.
     pub traffic: HostTraffic,
     /// Traffic reports produced by `traffic`, to send to the member.
@@ -47,14 +47,14 @@ pub struct Subscriber {
 
 /// Why a connection to a member ended.
 #[derive(Debug)]
-enum Loss {
+enum Disconnect {
     /// The member closed the connection, or its agent stopped.
     Member(ConnectError),
     /// The guest's own network may have failed, for the given reason. That affects the tunnels too.
     Network(&'static str),
 }
 
-impl From<io::Error> for Loss {
+impl From<io::Error> for Disconnect {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => Self::Member(error.into()),
@@ -66,7 +66,7 @@ impl From<io::Error> for Loss {
 
 /// State of the reports sent on one connection.
 #[derive(Debug)]
-struct Reporting {
+struct ReportState {
     /// When the last report was sent.
     sent: Instant,
     /// Whether the member has sent a message since that report.
@@ -75,10 +75,10 @@ struct Reporting {
     open: Vec<GuestCalls>,
 }
 
-impl Reporting {
+impl ReportState {
     /// Builds the report for a traffic sample; `None` if nothing has changed.
-    fn of_calls(&mut self, mut calls: Vec<GuestCalls>) -> Option<Report> {
-        calls.truncate(REPORTED_MAX);
+    fn report_for(&mut self, mut calls: Vec<GuestCalls>) -> Option<GuestReport> {
+        calls.truncate(REPORTED_SERVICES_MAX);
         if calls == self.open {
             return None;
         }
@@ -89,14 +89,14 @@ impl Reporting {
                 ..calls.clone()
             })
             .collect();
-        Some(Report { calls: Some(calls) })
+        Some(GuestReport { calls: Some(calls) })
     }
 }
 
 impl Subscriber {
     /// Follows the cluster until the invitation ends, and returns the reason. The last routes stay
     /// in effect between two connections.
-    pub async fn run(mut self) -> Refusal {
+    pub async fn run(mut self) -> Rejection {
         let mut mirror = None;
         let mut are_paths_doubtful = false;
         loop {
@@ -107,15 +107,17 @@ impl Subscriber {
             // Recheck the tunnels only now: until this point the lost address might have come back,
             // along with its connections.
             if std::mem::take(&mut are_paths_doubtful) {
-                self.paths.doubt();
+                self.paths.recheck_connections();
             }
             let Err(loss) = self.follow(&mut connection, &mut mirror).await;
-            self.serving.lose_member();
+            self.serving.mark_disconnected();
             let member = connection.member;
             match loss {
-                Loss::Member(ConnectError::Ended(refusal)) => return refusal,
-                Loss::Member(error) => debug!(member, %error, "the member has ended the call"),
-                Loss::Network(reason) => {
+                Disconnect::Member(ConnectError::Ended(refusal)) => return refusal,
+                Disconnect::Member(error) => {
+                    debug!(member, %error, "the member has ended the call");
+                }
+                Disconnect::Network(reason) => {
                     info!(member, reason, "looking for a member again");
                     are_paths_doubtful = true;
                 }
@@ -126,14 +128,14 @@ impl Subscriber {
     async fn follow(
         &mut self,
         connection: &mut GuestConnection,
-        mirror: &mut Option<Mirror>,
-    ) -> Result<std::convert::Infallible, Loss> {
+        mirror: &mut Option<ClusterMirror>,
+    ) -> Result<std::convert::Infallible, Disconnect> {
         let first = timeout(TRANSFER_TIMEOUT, connection.transport.receive()).await;
-        let first = unless_refused(first.map_err(io::Error::from)??)?;
+        let first = check_rejection(first.map_err(io::Error::from)??)?;
         let welcome = first.welcome.clone();
         let welcome = welcome.ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))?;
         let is_first = mirror.is_none();
-        let mirror = mirror.get_or_insert_with(|| Mirror::new(welcome));
+        let mirror = mirror.get_or_insert_with(|| ClusterMirror::new(welcome));
         mirror.apply(first);
         let (member, address) = (&connection.member, connection.address);
         // The command prints the first member itself, so only later ones are logged at info level.
@@ -144,12 +146,12 @@ impl Subscriber {
         }
 
         let mut probes = Probes::default();
-        let mut reporting = Reporting {
+        let mut reporting = ReportState {
             sent: Instant::now(),
             is_answered: true,
             open: Vec::new(),
         };
-        let (mut looks, mut looked) = (interval(LOOK_INTERVAL), SystemTime::now());
+        let (mut looks, mut looked) = (interval(CHECK_INTERVAL), SystemTime::now());
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut has_changed = true;
         loop {
@@ -161,17 +163,17 @@ impl Subscriber {
             tokio::select! {
                 biased;
                 news = connection.transport.receive() => {
-                    let news = unless_refused(news?)?;
+                    let news = check_rejection(news?)?;
                     reporting.is_answered = true;
                     has_changed = !news.is_empty();
                     mirror.apply(news);
                 }
                 Some(has_found) = probes.next() => has_changed = has_found,
-                Some(calls) = self.calls_rx.recv() => report = reporting.of_calls(calls),
+                Some(calls) = self.calls_rx.recv() => report = reporting.report_for(calls),
                 _ = looks.tick() => {
-                    look(connection, &reporting, std::mem::replace(&mut looked, SystemTime::now()))?;
+                    check_connection(connection, &reporting, std::mem::replace(&mut looked, SystemTime::now()))?;
                     if reporting.is_answered && reporting.sent.elapsed() >= REPORT_INTERVAL {
-                        report = Some(Report::default());
+                        report = Some(GuestReport::default());
                         self.traffic.refresh();
                         self.paths.trim();
                         probes.start(&self.search, mirror, &connection.member);
@@ -189,38 +191,38 @@ impl Subscriber {
         }
     }
 
-    fn publish(&mut self, mirror: &Mirror, connection: &GuestConnection, probes: &Probes) {
-        let link = Link {
+    fn publish(&mut self, mirror: &ClusterMirror, connection: &GuestConnection, probes: &Probes) {
+        let link = MemberLink {
             member: &connection.member,
             address: connection.address,
             source: connection.source,
-            direct: &|host| probes.direct(mirror, host),
+            direct: &|host| probes.direct_address(mirror, host),
         };
         self.serving.publish(mirror, &link);
     }
 }
 
-fn unless_refused(mut news: News) -> Result<News, Loss> {
+fn check_rejection(mut news: Update) -> Result<Update, Disconnect> {
     match news.refusal.take() {
-        Some(refusal) => Err(Loss::Member(refusal.into())),
+        Some(refusal) => Err(Disconnect::Member(refusal.into())),
         None => Ok(news),
     }
 }
 
 /// Checks that the connection can still work. `looked` is the time of the previous check.
-fn look(
+fn check_connection(
     connection: &GuestConnection,
-    reporting: &Reporting,
+    reporting: &ReportState,
     looked: SystemTime,
-) -> Result<(), Loss> {
+) -> Result<(), Disconnect> {
     if looked.elapsed().is_ok_and(|pause| pause >= SLEEP_MIN) {
-        return Err(Loss::Network("this machine was asleep"));
+        return Err(Disconnect::Network("this machine was asleep"));
     }
     if source_towards(connection.address.ip()) != Some(connection.source) {
-        return Err(Loss::Network("the network has changed"));
+        return Err(Disconnect::Network("the network has changed"));
     }
-    if !reporting.is_answered && reporting.sent.elapsed() >= REPLY_TIMEOUT + connection.took {
-        return Err(Loss::Network("the member does not answer"));
+    if !reporting.is_answered && reporting.sent.elapsed() >= REPLY_TIMEOUT + connection.setup_time {
+        return Err(Disconnect::Network("the member does not answer"));
     }
     Ok(())
 }

@@ -3,18 +3,19 @@
 use std::{net::SocketAddr, sync::Arc, time::Instant};
 
 use catalog::{
-    Access, Author, ClaimState, Now, Port, Scope, Service, State, Status, Timestamp, Traits, Upkeep,
+    Author, CatalogState, ClaimState, ExpiryPolicy, GuestScope, Now, Port, PortAccess, Service,
+    Status, Tags, Timestamp,
 };
 use keys::guest_line::GuestLine;
 use routes::View;
 use tokio::sync::watch;
 
 use crate::{
-    MemberPort, MemberService, Outputs, PortState, Serving, StatusReader,
+    GuestOutputs, GuestPublisher, MemberPort, MemberService, PortState, StatusReader,
     delta_encoder::DeltaEncoder,
-    messages::{News, Welcome},
-    mirror::Mirror,
-    serving::Link,
+    messages::{Update, Welcome},
+    mirror::ClusterMirror,
+    serving::MemberLink,
 };
 
 const MEMBER: &str = "203.0.113.1:7946";
@@ -27,10 +28,10 @@ fn instance(name: &str, host: &str, ports: &[(u16, u16)]) -> Service {
         port,
         service_port,
         ip: "172.17.0.2".to_owned(),
-        access: Access::Tunnel,
+        access: PortAccess::Tunnel,
         claim_state: ClaimState::Holding,
     };
-    let mut traits = Traits::default();
+    let mut traits = Tags::default();
     if name.contains('/') {
         traits.set_project("db,payroll");
     }
@@ -52,11 +53,11 @@ fn instance(name: &str, host: &str, ports: &[(u16, u16)]) -> Service {
 
 /// A member and its guest, which reaches the host `near` directly.
 struct Pair {
-    state: State,
+    state: CatalogState,
     stamp: Timestamp,
     encoder: DeltaEncoder,
-    mirror: Mirror,
-    serving: Serving,
+    mirror: ClusterMirror,
+    serving: GuestPublisher,
     status_reader: StatusReader,
     plane_views_rx: watch::Receiver<Arc<View>>,
 }
@@ -66,22 +67,22 @@ impl Pair {
         let welcome = Welcome {
             name: "guest-a".to_owned(),
             until: Timestamp::EPOCH,
-            only: Scope(only.iter().map(|name| (*name).to_owned()).collect()),
+            only: GuestScope(only.iter().map(|name| (*name).to_owned()).collect()),
             cluster_name: "lab".to_owned(),
         };
-        let outputs = Outputs::new(1);
+        let outputs = GuestOutputs::new(1);
         let status_reader = outputs.status_reader(watch::channel(Arc::default()).1);
         let plane_views_rx = outputs.plane_views_tx.subscribe();
         let forwards = forwards
             .split_whitespace()
             .map(|forward| forward.parse().unwrap());
         let line = GuestLine::new(String::new(), Vec::new()).unwrap();
-        let serving = Serving::new(&line, forwards.collect(), outputs);
+        let serving = GuestPublisher::new(&line, forwards.collect(), outputs);
         let mut pair = Self {
-            state: State::new("member", "lab"),
+            state: CatalogState::new("member", "lab"),
             stamp: Timestamp::EPOCH,
             encoder: DeltaEncoder::new(welcome.clone()),
-            mirror: Mirror::new(welcome),
+            mirror: ClusterMirror::new(welcome),
             status_reader,
             serving,
             plane_views_rx,
@@ -104,7 +105,7 @@ impl Pair {
         self.stamp = self.stamp.next();
         let (updated, now) = (self.stamp, self.now());
         self.state
-            .member_up(&record.hostname, Upkeep::Membership, now);
+            .member_up(&record.hostname, ExpiryPolicy::Membership, now);
         self.state
             .apply(Service { updated, ..record }, Author::Own, now)
             .unwrap();
@@ -115,11 +116,11 @@ impl Pair {
         let catalog = Arc::new(self.state.snapshot().clone());
         let news = self
             .encoder
-            .news(&catalog, &Arc::default(), &Default::default());
+            .next_update(&catalog, &Arc::default(), &Default::default());
         let text = serde_json::to_string(&news).unwrap();
         self.mirror
-            .apply(serde_json::from_str::<News>(&text).unwrap());
-        let link = Link {
+            .apply(serde_json::from_str::<Update>(&text).unwrap());
+        let link = MemberLink {
             member: "member",
             address: MEMBER.parse().unwrap(),
             source: [192, 168, 1, 20].into(),
@@ -174,7 +175,7 @@ fn guest_gets_no_name_outside_its_invitation() {
 fn name_of_a_project_does_not_allow_the_images_of_a_vendor() {
     let mut pair = Pair::new(&["shop"], "shop/db shop/loki");
     pair.put(Service {
-        traits: Traits::default(),
+        traits: Tags::default(),
         ..instance("shop/loki", "far", &[(3100, 9100)])
     });
     assert!(!pair.send().contains("loki"));
@@ -241,7 +242,7 @@ fn port_of_a_service_that_is_down_leads_to_no_other() {
 fn next_member_replaces_the_whole_state() {
     let mut pair = Pair::new(&[], "");
     pair.send();
-    pair.state = State::new("next", "lab");
+    pair.state = CatalogState::new("next", "lab");
     pair.encoder = DeltaEncoder::new(pair.mirror.welcome.clone());
     pair.put(instance("mail", "far", &[(25, 9025)]));
     assert_eq!(pair.ports(), ["9025 mail:9025"]);
@@ -284,7 +285,7 @@ fn ports_on_a_member_lead_to_its_proxy_and_never_to_themselves() {
         service("shop/db", 5432, "127.0.0.1:40000", false),
         service("web", 9080, "", false),
     ];
-    let outputs = Outputs::new(1);
+    let outputs = GuestOutputs::new(1);
     let forwards = ["mail", "25:mail", "shop/db", "web"].map(|forward| forward.parse().unwrap());
     outputs.forward("member", &forwards, &services);
     let status = outputs

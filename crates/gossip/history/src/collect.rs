@@ -3,33 +3,33 @@
 use std::{sync::Arc, time::Duration};
 
 use catalog::{Service, Snapshot, Timestamp};
-use cluster_state::peer_query::{self, Topic};
+use cluster_state::peer_query::{self, QueryTopic};
 use health::Checks;
 
 use memberlist::{Handle, JoinError, Member};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::{Event, History, merge::Report, recorder::failure};
+use crate::{Event, History, merge::HostHistory, recorder::check_failure_text};
 
 /// Maximum number of events in a response.
 pub const EVENTS_MAX: usize = 1000;
 /// Maximum number of agents that are asked.
 const HOSTS_MAX: usize = 256;
 /// Timeout for a peer's response.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Request for events.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Question {
+pub struct HistoryQuery {
     /// Only events of this service, and of hosts.
     pub service: Option<String>,
     /// Only events since this time, in seconds since 1970.
     pub since: u64,
 }
 
-impl Question {
-    fn answer(&self, history: &History) -> Vec<Arc<Event>> {
+impl HistoryQuery {
+    fn matching_events(&self, history: &History) -> Vec<Arc<Event>> {
         let since = Timestamp::EPOCH.plus(Duration::from_secs(self.since));
         history.events(self.service.as_deref(), since, EVENTS_MAX)
     }
@@ -38,37 +38,39 @@ impl Question {
 /// A query to another agent. Its response uses the same JSON key.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum PeerQuestion {
+pub enum PeerHistoryQuery {
     /// Request for events.
-    History(Question),
+    History(HistoryQuery),
     /// Request for the details of the last failed check of an instance on the queried host.
     Failure { host: String, id: String },
 }
 
-impl peer_query::Question for PeerQuestion {
-    const TOPIC: Topic = Topic::History;
-    const TIMEOUT: Duration = ANSWER_TIMEOUT;
-    type Answer = PeerAnswer;
+impl peer_query::PeerQuery for PeerHistoryQuery {
+    const TOPIC: QueryTopic = QueryTopic::History;
+    const TIMEOUT: Duration = RESPONSE_TIMEOUT;
+    type Response = PeerHistoryResponse;
 }
 
-/// Another agent's response to a [`PeerQuestion`].
+/// Another agent's response to a [`PeerHistoryQuery`].
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum PeerAnswer {
+pub enum PeerHistoryResponse {
     History(Vec<Arc<Event>>),
     Failure(Option<String>),
 }
 
 /// Responds to another agent's query.
-pub fn answer(
+pub fn respond(
     history: &History,
     checks_rx: &watch::Receiver<Checks>,
-    question: PeerQuestion,
-) -> PeerAnswer {
+    question: PeerHistoryQuery,
+) -> PeerHistoryResponse {
     match question {
-        PeerQuestion::History(question) => PeerAnswer::History(question.answer(history)),
-        PeerQuestion::Failure { host, id } => {
-            PeerAnswer::Failure(last_failure(history, checks_rx, &host, &id))
+        PeerHistoryQuery::History(question) => {
+            PeerHistoryResponse::History(question.matching_events(history))
+        }
+        PeerHistoryQuery::Failure { host, id } => {
+            PeerHistoryResponse::Failure(last_failure(history, checks_rx, &host, &id))
         }
     }
 }
@@ -82,15 +84,15 @@ fn last_failure(
     host: &str,
     id: &str,
 ) -> Option<String> {
-    let latest = failure(&checks_rx.borrow(), id);
+    let latest = check_failure_text(&checks_rx.borrow(), id);
     latest.or_else(|| history.last_failure(host, id))
 }
 
 /// The histories collected from all agents.
 #[derive(Debug, Clone)]
-pub struct Collected {
+pub struct CollectedHistories {
     /// The histories, this agent's first.
-    pub reports: Vec<Report>,
+    pub reports: Vec<HostHistory>,
     /// Names of the members that did not respond, sorted.
     pub unanswered: Vec<String>,
 }
@@ -106,23 +108,29 @@ pub struct ClusterHistory {
 
 impl ClusterHistory {
     /// Queries all agents for their events.
-    pub async fn collect(&self, snapshot: &Snapshot, question: &Question) -> Collected {
-        let own = Report {
+    pub async fn collect(
+        &self,
+        snapshot: &Snapshot,
+        question: &HistoryQuery,
+    ) -> CollectedHistories {
+        let own = HostHistory {
             from: snapshot.hostname.to_string(),
-            events: question.answer(&self.own),
+            events: question.matching_events(&self.own),
         };
         let members = self.gossip.as_ref().map(Handle::members);
         let mut members = members.unwrap_or_default();
         members.retain(|member| *member.name != *snapshot.hostname);
         let left_out = members.split_off(members.len().min(HOSTS_MAX));
-        let mut collected = Collected {
+        let mut collected = CollectedHistories {
             reports: vec![own],
             unanswered: left_out.into_iter().map(|member| member.name).collect(),
         };
-        let request = PeerQuestion::History(question.clone());
+        let request = PeerHistoryQuery::History(question.clone());
         for (Member { name: from, .. }, answer) in self.ask(snapshot, members, &request).await {
             match answer {
-                Ok(PeerAnswer::History(events)) => collected.reports.push(Report { from, events }),
+                Ok(PeerHistoryResponse::History(events)) => {
+                    collected.reports.push(HostHistory { from, events });
+                }
                 _ => collected.unanswered.push(from),
             }
         }
@@ -144,9 +152,9 @@ impl ClusterHistory {
         }
         let member = self.gossip.as_ref()?.member(host)?;
         let (host, id) = (host.clone(), id.clone());
-        let question = PeerQuestion::Failure { host, id };
+        let question = PeerHistoryQuery::Failure { host, id };
         match self.ask(snapshot, vec![member], &question).await.pop()? {
-            (_, Ok(PeerAnswer::Failure(evidence))) => evidence,
+            (_, Ok(PeerHistoryResponse::Failure(evidence))) => evidence,
             _ => None,
         }
     }
@@ -155,10 +163,12 @@ impl ClusterHistory {
         &self,
         snapshot: &Snapshot,
         members: Vec<Member>,
-        question: &PeerQuestion,
-    ) -> Vec<(Member, Result<PeerAnswer, JoinError>)> {
+        question: &PeerHistoryQuery,
+    ) -> Vec<(Member, Result<PeerHistoryResponse, JoinError>)> {
         match &self.gossip {
-            Some(gossip) => peer_query::ask(gossip, &snapshot.hostname, members, question).await,
+            Some(gossip) => {
+                peer_query::query_members(gossip, &snapshot.hostname, members, question).await
+            }
             None => Vec::new(),
         }
     }
@@ -206,14 +216,14 @@ mod tests {
     #[test]
     fn agents_answer_with_the_latest_failed_check() {
         let failed = event("b", "1", 5, Status::Unhealthy);
-        let history = History::of([with_reason(failed, "connection refused")], at(9));
+        let history = History::from_events([with_reason(failed, "connection refused")], at(9));
         let question = r#"{"failure":{"host":"b","id":"1"}}"#;
         for (healthy, evidence) in [
             (false, "status 503: wrong password for orders-db"),
             (true, "connection refused"),
         ] {
             let checks_rx = watch::channel(checks(healthy)).1;
-            let answer = answer(
+            let answer = respond(
                 &history,
                 &checks_rx,
                 serde_json::from_str(question).unwrap(),
@@ -225,7 +235,7 @@ mod tests {
         }
         let question = r#"{"history":{"service":null,"since":9}}"#;
         let checks_rx = watch::channel(Checks::default()).1;
-        let answer = answer(
+        let answer = respond(
             &history,
             &checks_rx,
             serde_json::from_str(question).unwrap(),
@@ -235,8 +245,8 @@ mod tests {
 
     #[test]
     fn messages_of_released_versions_survive() {
-        use sys::released::{assert_messages_survive, gossip};
-        assert_messages_survive::<PeerQuestion>(gossip("history-question"));
-        assert_messages_survive::<PeerAnswer>(gossip("history-answer"));
+        use sys::release_fixtures::{assert_messages_survive, gossip};
+        assert_messages_survive::<PeerHistoryQuery>(gossip("history-question"));
+        assert_messages_survive::<PeerHistoryResponse>(gossip("history-answer"));
     }
 }

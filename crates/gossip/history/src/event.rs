@@ -99,7 +99,7 @@ pub enum HostState {
 
 impl Event {
     /// Creates the event for an instance's record, which this agent learned of at `observed`.
-    pub fn of_instance(
+    pub fn for_instance(
         service: &Service,
         previous: Status,
         reason: Option<String>,
@@ -118,7 +118,7 @@ impl Event {
                 version: version.unwrap_or_default().to_owned(),
                 previous,
                 status: service.status,
-                reason: reason.map(|reason| shortened(&reason)),
+                reason: reason.map(|reason| truncate_reason(&reason)),
                 address_changes,
             },
             delay_us: Some(u64::try_from(delay.as_micros()).unwrap_or(u64::MAX)),
@@ -126,7 +126,7 @@ impl Event {
     }
 
     /// Creates the event for a member that has changed its state.
-    pub fn of_host(name: &str, state: HostState, at: Timestamp) -> Self {
+    pub fn for_host(name: &str, state: HostState, at: Timestamp) -> Self {
         Self {
             at,
             host: name.to_owned(),
@@ -145,7 +145,7 @@ impl Event {
 }
 
 /// Truncates the details of a failed check to [`REASON_BYTES_MAX`].
-fn shortened(reason: &str) -> String {
+fn truncate_reason(reason: &str) -> String {
     reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned()
 }
 
@@ -173,12 +173,12 @@ pub(crate) mod tests {
             status,
             weight: None,
             locality: None,
-            traits: catalog::Traits::default(),
+            traits: catalog::Tags::default(),
         }
     }
 
     /// Applies the record of a new instance, and returns its change.
-    pub(crate) fn apply(state: &mut catalog::State, record: Service) -> catalog::Change {
+    pub(crate) fn apply(state: &mut catalog::CatalogState, record: Service) -> catalog::Change {
         let (wall, monotonic) = (record.updated, Instant::now());
         match state.apply(
             record,
@@ -195,7 +195,7 @@ pub(crate) mod tests {
         let mut record = record(id, at(seconds), status);
         record.hostname = host.into();
         let observed = record.updated.plus(Duration::from_micros(1500));
-        Event::of_instance(&record, Status::Unknown, None, Vec::new(), observed)
+        Event::for_instance(&record, Status::Unknown, None, Vec::new(), observed)
     }
 
     pub(crate) fn with_reason(mut event: Event, evidence: &str) -> Event {
@@ -210,7 +210,7 @@ pub(crate) mod tests {
         for (image, expected) in [("web:1.4", "1.4"), ("nginx", ""), ("host:5000/web", "")] {
             let mut service = record("1", at(1), Status::Alive);
             service.image = image.into();
-            let event = Event::of_instance(&service, Status::Unknown, None, Vec::new(), at(2));
+            let event = Event::for_instance(&service, Status::Unknown, None, Vec::new(), at(2));
             let event = serde_json::to_value(event).unwrap();
             assert_eq!(event["version"], expected, "{image}");
         }
@@ -224,7 +224,7 @@ pub(crate) mod tests {
         assert_eq!(serde_json::to_string(&event).unwrap(), json);
         assert_eq!(serde_json::from_str::<Event>(json).unwrap(), event);
 
-        let lost = Event::of_host("web-02", HostState::Dead, at(8));
+        let lost = Event::for_host("web-02", HostState::Dead, at(8));
         let json = r#"{"at":"1970-01-01T00:00:08Z","host":"web-02","kind":"host","state":"dead"}"#;
         assert_eq!(serde_json::to_string(&lost).unwrap(), json);
         assert_eq!(serde_json::from_str::<Event>(json).unwrap(), lost);
@@ -232,7 +232,7 @@ pub(crate) mod tests {
 
     #[test]
     fn long_evidence_is_truncated_between_characters() {
-        assert_eq!(shortened(&"é".repeat(400)).len(), REASON_BYTES_MAX);
-        assert_eq!(shortened(&format!("a{}", "é".repeat(400))).len(), 299);
+        assert_eq!(truncate_reason(&"é".repeat(400)).len(), REASON_BYTES_MAX);
+        assert_eq!(truncate_reason(&format!("a{}", "é".repeat(400))).len(), 299);
     }
 }

@@ -3,7 +3,7 @@
 
 use std::{fs::OpenOptions, io::Write as _, sync::Arc};
 
-use sys::files::state_file::{Kind, StateDirectory, StateFile};
+use sys::files::state_file::{RetentionPolicy, StateDirectory, StateFile};
 
 use crate::{Event, History, store::EVENTS_MAX};
 
@@ -12,8 +12,8 @@ const FILE: StateFile = StateFile {
     version: 1,
     // Fits the maximum number of lines at their maximum length.
     bytes_max: 64 << 20,
-    kind: Kind::Plain,
-    loss: "the history of the agent lacks earlier events",
+    kind: RetentionPolicy::Plain,
+    loss_effect: "the history of the agent lacks earlier events",
 };
 /// Maximum number of lines, old ones included.
 const LINES_MAX: usize = 2 * EVENTS_MAX;
@@ -30,7 +30,7 @@ pub(super) fn load(directory: &StateDirectory) -> Vec<Event> {
 
 /// How much of the journal has been written to the file.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Written {
+pub(super) struct FilePosition {
     cursor: u64,
     /// Number of events in the file.
     lines: usize,
@@ -41,8 +41,8 @@ pub(super) struct Written {
 pub(super) fn write(
     directory: &StateDirectory,
     history: &History,
-    written: Option<Written>,
-) -> Option<Written> {
+    written: Option<FilePosition>,
+) -> Option<FilePosition> {
     let path = directory.path()?.join(FILE.name);
     let journal = history.journal();
     let (cursor, all) = (journal.last(), Vec::from_iter(journal.entries().cloned()));
@@ -54,11 +54,11 @@ pub(super) fn write(
         && let Ok(mut file) = OpenOptions::new().append(true).open(path)
         && file.write_all(&encode("", &all[all.len() - new..])).is_ok()
     {
-        return Some(Written { cursor, lines });
+        return Some(FilePosition { cursor, lines });
     }
     let (header, lines) = (format!("{{\"version\":{}}}\n", FILE.version), all.len());
     let is_saved = directory.save(FILE, encode(&header, &all));
-    is_saved.then_some(Written { cursor, lines })
+    is_saved.then_some(FilePosition { cursor, lines })
 }
 
 fn encode(header: &str, events: &[Arc<Event>]) -> Vec<u8> {
@@ -86,7 +86,7 @@ mod tests {
         let path = tempfile::tempdir().unwrap();
         let directory = StateDirectory::open(path.path(), true);
         assert_eq!(load(&directory), []);
-        let history = History::of(events(0..2), at(2));
+        let history = History::from_events(events(0..2), at(2));
         let written = write(&directory, &history, None);
         history.add(events(2..3).remove(0), at(2));
         write(&directory, &history, written);
@@ -104,7 +104,7 @@ mod tests {
     fn expired_lines_are_removed_when_the_file_is_full() {
         let path = tempfile::tempdir().unwrap();
         let directory = StateDirectory::open(path.path(), true);
-        let history = History::of(events(0..2), at(2));
+        let history = History::from_events(events(0..2), at(2));
         let mut written = write(&directory, &history, None);
         written.as_mut().unwrap().lines = LINES_MAX - 1;
         // The first event has expired.
@@ -118,10 +118,10 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::released::assert_state_survives(FILE, |directory| {
+        sys::release_fixtures::assert_state_survives(FILE, |directory| {
             let events = load(directory);
             let began = events[0].at;
-            write(directory, &History::of(events, began), None).unwrap();
+            write(directory, &History::from_events(events, began), None).unwrap();
             directory
                 .load(FILE, |content| Ok(content.to_vec()))
                 .unwrap()

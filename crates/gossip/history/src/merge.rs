@@ -15,7 +15,7 @@ use super::event::{Event, Incident};
 
 /// Agents notice the loss of a host at different times. Observations within this window count as
 /// one event, unless the same agent notices it twice.
-const SAME_LOSS_WITHIN: Duration = Duration::from_secs(60);
+const SAME_HOST_EVENT_WINDOW: Duration = Duration::from_secs(60);
 
 /// An event of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -41,7 +41,7 @@ pub struct Reached {
 
 /// The history of one agent.
 #[derive(Debug, Clone)]
-pub struct Report {
+pub struct HostHistory {
     /// Name of the agent's host.
     pub from: String,
     /// The agent's events, oldest first.
@@ -58,8 +58,12 @@ enum EventKey {
 
 /// Returns the newest `events_max` events of all reports, oldest first. If `service` is given, host
 /// events are included only for hosts with an event of that service.
-pub fn merge(reports: &[Report], service: Option<&str>, events_max: usize) -> Vec<ClusterEvent> {
-    let losses = losses(reports);
+pub fn merge(
+    reports: &[HostHistory],
+    service: Option<&str>,
+    events_max: usize,
+) -> Vec<ClusterEvent> {
+    let losses = host_change_times(reports);
     let mut merged: BTreeMap<EventKey, ClusterEvent> = BTreeMap::new();
     for report in reports {
         for event in &report.events {
@@ -129,10 +133,10 @@ impl ClusterEvent {
 }
 
 /// Times of the first observation of each change of a host's state.
-type Losses = HashMap<(String, u8), Vec<Timestamp>>;
+type HostChangeTimes = HashMap<(String, u8), Vec<Timestamp>>;
 
 /// Groups the observations of the same change of a host's state.
-fn losses(reports: &[Report]) -> Losses {
+fn host_change_times(reports: &[HostHistory]) -> HostChangeTimes {
     let mut observed: HashMap<_, Vec<(Timestamp, &str)>> = HashMap::new();
     for report in reports {
         for event in &report.events {
@@ -155,7 +159,7 @@ fn first_times(mut observed: Vec<(Timestamp, &str)>) -> Vec<Timestamp> {
     let mut observers = BTreeSet::new();
     for (at, observer) in observed {
         let first = firsts.last();
-        let is_first = first.is_none_or(|first| at.since(*first) > SAME_LOSS_WITHIN);
+        let is_first = first.is_none_or(|first| at.since(*first) > SAME_HOST_EVENT_WINDOW);
         if is_first || observers.contains(observer) {
             observers.clear();
             firsts.push(at);
@@ -167,7 +171,7 @@ fn first_times(mut observed: Vec<(Timestamp, &str)>) -> Vec<Timestamp> {
 
 /// Returns the identity of an event, and the time until its observer knew it, in microseconds. For a host's state, that
 /// time counts from the first observation.
-fn identify(event: &Event, losses: &Losses) -> Option<(EventKey, Option<u64>)> {
+fn identify(event: &Event, losses: &HostChangeTimes) -> Option<(EventKey, Option<u64>)> {
     match &event.incident {
         Incident::Instance {
             id,
@@ -205,9 +209,9 @@ mod tests {
     use crate::HostState;
     use crate::event::tests::{at, event, record, with_reason};
 
-    fn report(from: &str, events: Vec<Event>) -> Report {
+    fn report(from: &str, events: Vec<Event>) -> HostHistory {
         let (from, events) = (from.into(), events.into_iter().map(Arc::new).collect());
-        Report { from, events }
+        HostHistory { from, events }
     }
 
     fn delayed(delay_us: u64, event: Event) -> Event {
@@ -239,10 +243,10 @@ mod tests {
 
     #[test]
     fn host_loss_is_one_event_for_all_observers() {
-        let lost = |seconds| Event::of_host("b", HostState::Dead, at(seconds));
+        let lost = |seconds| Event::for_host("b", HostState::Dead, at(seconds));
         let derived = |seconds, previous, status| Event {
             delay_us: None,
-            ..Event::of_instance(
+            ..Event::for_instance(
                 &record("1", at(seconds), status),
                 previous,
                 None,
@@ -272,7 +276,7 @@ mod tests {
 
     #[test]
     fn consecutive_losses_are_separate_events() {
-        let lost = |seconds| Event::of_host("c", HostState::Dead, at(seconds));
+        let lost = |seconds| Event::for_host("c", HostState::Dead, at(seconds));
         let reports = [
             report("a", vec![lost(100), lost(115)]),
             report("b", vec![lost(101), lost(114)]),

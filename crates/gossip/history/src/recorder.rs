@@ -6,11 +6,11 @@ use catalog::{Change, Status, Timestamp};
 use cluster_state::state_machine::MemberChange;
 use health::{CheckEvidence, Checks};
 use memberlist::NodeState;
-use routes::{View, routing_begins};
+use routes::{View, wait_for_routing};
 use sys::{
     files::state_file::StateDirectory,
-    journal::{Cursor, Missed},
-    task::{blocking, until},
+    journal::{Cursor, Lagged},
+    task::{blocking, sleep_until_some},
 };
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
@@ -35,7 +35,7 @@ pub struct Recorder {
 }
 
 /// Returns the details of a local instance's last check, if that check failed.
-pub(super) fn failure(checks: &Checks, id: &str) -> Option<String> {
+pub(super) fn check_failure_text(checks: &Checks, id: &str) -> Option<String> {
     let last = checks.by_instance.get(id)?.last.as_ref()?;
     (!last.healthy).then(|| evidence_text(last))
 }
@@ -58,7 +58,7 @@ impl Recorder {
     /// Loads the history of the previous agent from the state directory.
     pub async fn load(directory: StateDirectory) -> Arc<History> {
         let events = blocking(move || file::load(&directory)).await;
-        Arc::new(History::of(events, now()))
+        Arc::new(History::from_events(events, now()))
     }
 
     /// Records events until `shutdown`. Instances found at the start do not count as events.
@@ -68,7 +68,7 @@ impl Recorder {
         directory: StateDirectory,
         shutdown: CancellationToken,
     ) {
-        let begun = shutdown.run_until_cancelled(routing_begins(&mut self.views_rx));
+        let begun = shutdown.run_until_cancelled(wait_for_routing(&mut self.views_rx));
         if !matches!(begun.await, Some(Some(()))) {
             return;
         }
@@ -80,7 +80,7 @@ impl Recorder {
         self.changes.skip_unread();
         self.members.skip_unread();
         let snapshot = self.views_rx.borrow().catalog.clone();
-        for event in history.missed(&snapshot, now()) {
+        for event in history.missed_events(&snapshot, now()) {
             history.add(event, now());
             write_due = Some(Instant::now() + WRITE_DELAY);
         }
@@ -88,7 +88,7 @@ impl Recorder {
             let event = tokio::select! {
                 biased;
                 () = shutdown.cancelled() => break,
-                () = until(write_due) => {
+                () = sleep_until_some(write_due) => {
                     (written, write_due) = (write(written).await, None);
                     continue;
                 }
@@ -97,7 +97,7 @@ impl Recorder {
                     // already include changes that arrive only now.
                     Some(Ok(change)) if change.time <= snapshot.last_changed => continue,
                     Some(Ok(change)) => self.event_of(&change),
-                    Some(Err(Missed(missed))) => {
+                    Some(Err(Lagged(missed))) => {
                         info!(missed, "the history misses some changes: there were too many at once");
                         continue;
                     }
@@ -110,7 +110,7 @@ impl Recorder {
                         NodeState::Dead => HostState::Dead,
                         NodeState::Left => HostState::Left,
                     };
-                    Event::of_host(&change.name, state, now())
+                    Event::for_host(&change.name, state, now())
                 }
             };
             history.add(event, now());
@@ -127,8 +127,8 @@ impl Recorder {
         // Include tombstones: an instance that crashes while others of its service run gets one
         // immediately. An instance that was removed has no check any more.
         let has_failed = is_own && matches!(service.status, Status::Unhealthy | Status::Tombstone);
-        let reason = has_failed.then(|| failure(&self.checks_rx.borrow(), &service.id));
-        let mut event = Event::of_instance(
+        let reason = has_failed.then(|| check_failure_text(&self.checks_rx.borrow(), &service.id));
+        let mut event = Event::for_instance(
             service,
             change.previous,
             reason.flatten(),
@@ -152,11 +152,11 @@ mod tests {
 
     #[tokio::test]
     async fn changes_in_the_first_view_are_not_recorded() {
-        let mut state = catalog::State::new("a", "lab");
+        let mut state = catalog::CatalogState::new("a", "lab");
         let old = apply(&mut state, record("old", now(), Status::Alive));
         let view = View {
             is_routing: true,
-            ..View::of(state.snapshot().clone())
+            ..View::from_snapshot(state.snapshot().clone())
         };
         let changes = SharedJournal::new(Journal::new(8));
         let members = SharedJournal::new(Journal::new(8));

@@ -27,7 +27,7 @@ impl Default for History {
 
 impl History {
     /// Creates a history from stored events.
-    pub(super) fn of(events: impl IntoIterator<Item = Event>, now: Timestamp) -> Self {
+    pub(super) fn from_events(events: impl IntoIterator<Item = Event>, now: Timestamp) -> Self {
         let history = Self::default();
         events.into_iter().for_each(|event| history.add(event, now));
         history
@@ -65,22 +65,23 @@ impl History {
 
     /// Returns the details of the failed check with which an instance last became unhealthy.
     pub(super) fn last_failure(&self, host: &str, id: &str) -> Option<String> {
-        self.newest(host, id, |_, reason| reason.clone())
+        self.find_latest(host, id, |_, reason| reason.clone())
     }
 
     /// Returns the events of changes that happened while this agent did not run: instances of the snapshot that have
     /// another status than in the journal, and a newer record than the whole journal.
-    pub(super) fn missed(&self, snapshot: &Snapshot, now: Timestamp) -> Vec<Event> {
+    pub(super) fn missed_events(&self, snapshot: &Snapshot, now: Timestamp) -> Vec<Event> {
         let Some(newest) = self.journal().entries().map(|event| event.at).max() else {
             return Vec::new();
         };
         let mut missed = Vec::new();
         for service in snapshot.services().filter(|record| record.updated > newest) {
-            let recorded = self.newest(&service.hostname, &service.id, |status, _| Some(status));
+            let recorded =
+                self.find_latest(&service.hostname, &service.id, |status, _| Some(status));
             if recorded != Some(service.status) {
                 // Another agent derives the return of an instance from that of its host; this one has a new record.
                 let previous = recorded.filter(|status| *status != Status::Tombstone);
-                let event = Event::of_instance(
+                let event = Event::for_instance(
                     service,
                     previous.unwrap_or(Status::Unknown),
                     None,
@@ -98,7 +99,7 @@ impl History {
 
     /// Searches an instance's events, newest first, and returns the first value that `pick`
     /// extracts from a status and its failure details.
-    fn newest<T>(
+    fn find_latest<T>(
         &self,
         host: &str,
         id: &str,
@@ -127,7 +128,7 @@ mod tests {
     #[test]
     fn history_is_bounded_in_number_and_age() {
         let alive = |seconds| event("a", "1", seconds, Status::Alive);
-        let history = History::of((0..10_005).map(alive), at(10_005));
+        let history = History::from_events((0..10_005).map(alive), at(10_005));
         assert!(
             times(&history, None, 0, usize::MAX)
                 .into_iter()
@@ -143,9 +144,9 @@ mod tests {
         let web = |seconds| event("a", "1", seconds, Status::Alive);
         let mut db = record("2", at(2), Status::Alive);
         db.name = "db".into();
-        let db = Event::of_instance(&db, Status::Unknown, None, Vec::new(), at(2));
-        let lost = Event::of_host("b", crate::HostState::Dead, at(3));
-        let history = History::of([web(1), db, lost, web(4)], at(4));
+        let db = Event::for_instance(&db, Status::Unknown, None, Vec::new(), at(2));
+        let lost = Event::for_host("b", crate::HostState::Dead, at(3));
+        let history = History::from_events([web(1), db, lost, web(4)], at(4));
         assert_eq!(times(&history, None, 0, 9), [1, 2, 3, 4]);
         assert_eq!(times(&history, Some("web"), 0, 9), [1, 3, 4]);
         assert_eq!(times(&history, Some("web"), 2, 9), [3, 4]);
@@ -155,7 +156,7 @@ mod tests {
     #[test]
     fn changes_during_a_restart_are_found_in_the_catalog() {
         use Status::{Alive, Tombstone, Unhealthy, Unknown};
-        let mut state = catalog::State::new("a", "lab");
+        let mut state = catalog::CatalogState::new("a", "lab");
         for (id, seconds, status) in [
             ("same", 50, Alive),
             ("fell", 60, Unhealthy),
@@ -167,7 +168,7 @@ mod tests {
         }
         let stored = [("same", Alive), ("fell", Alive), ("back", Tombstone)];
         let stored = stored.map(|(id, status)| event("b", id, 20, status));
-        let missed = History::of(stored, at(100)).missed(state.snapshot(), at(100));
+        let missed = History::from_events(stored, at(100)).missed_events(state.snapshot(), at(100));
         let missed = missed.iter().map(|event| match &event.incident {
             Incident::Instance { id, previous, .. } => (&**id, *previous),
             Incident::Host { .. } | Incident::Roster { .. } | Incident::Home { .. } => {
@@ -176,6 +177,9 @@ mod tests {
         });
         let expected = [("fell", Alive), ("new", Unknown), ("back", Unknown)];
         assert_eq!(Vec::from_iter(missed), expected);
-        assert_eq!(History::default().missed(state.snapshot(), at(100)), []);
+        assert_eq!(
+            History::default().missed_events(state.snapshot(), at(100)),
+            []
+        );
     }
 }

@@ -15,13 +15,13 @@ use memberlist::{Handle, Member};
 use rand::{RngExt as _, seq::IndexedRandom as _};
 use sys::{
     backoff::{Backoff, jittered},
-    task::{blocking, until},
+    task::{blocking, sleep_until_some},
 };
 use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 
 use crate::{
-    exchange::{ANSWER_TIMEOUT, ExpectedHost, Extent},
+    exchange::{EXCHANGE_TIMEOUT, ExpectedHost, SyncScope},
     now,
     roster::Enrolment,
     rotation::{self, KeyChange},
@@ -36,7 +36,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(600);
 const CHANGE_DELAY: Duration = Duration::from_millis(200);
 const DELAY_PER_MEMBER: Duration = Duration::from_millis(5);
 /// Backoff between exchanges with members that do not respond.
-const RETRIES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(20));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(20));
 /// Average number of members that contact a given dead member per retry. Also the maximum number of
 /// dead members that one member contacts per retry.
 const DEAD_CONTACTS: usize = 3;
@@ -46,49 +46,49 @@ const DEAD_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const URGENT_CONTACTS: usize = 8;
 /// Time without progress after which an expulsion counts as abandoned. Longer than the exchange
 /// timeout, because the coordinating agent waits for responses between steps.
-const ABANDONED_AFTER: Duration = ANSWER_TIMEOUT.saturating_add(Duration::from_secs(5));
+const ABANDONED_AFTER: Duration = EXCHANGE_TIMEOUT.saturating_add(Duration::from_secs(5));
 
 /// Keeps this agent's keys and roster up to date. Never returns.
 pub async fn run(store: Arc<KeyStore>, gossip: Handle) {
     tokio::join!(
         sync_with_members(&store, &gossip),
         sync_with_dead(&store, &gossip),
-        spread_urgent_news(&store),
+        spread_urgent_updates(&store),
         complete_expulsions(&store),
     );
 }
 
 async fn sync_with_members(store: &Arc<KeyStore>, gossip: &Handle) {
     let mut members_rx = gossip.members_changed();
-    let (mut retries, mut retry) = (RETRIES, None);
+    let (mut retries, mut retry) = (RETRY_BACKOFF, None);
     loop {
         let is_retry = tokio::select! {
             _ = timeout(jittered(IDLE_INTERVAL), members_rx.changed()) => false,
-            () = until(retry) => true,
+            () = sleep_until_some(retry) => true,
             () = store.missed_exchange.notified(), if retry.is_none() => true,
         };
         let spread = DELAY_PER_MEMBER * members_rx.borrow().len() as u32;
         let delay = CHANGE_DELAY + spread.mul_f64(rand::random());
         sleep(delay).await;
         let has_changed = members_rx.borrow_and_update().has_changed();
-        let mut chosen = due_members(store);
+        let mut chosen = members_needing_exchange(store);
         if chosen.is_empty() && (has_changed || !is_retry) {
             chosen.extend(store.peers().choose(&mut rand::rng()).cloned());
         }
-        store.exchange_with_all(chosen, Extent::News).await;
+        store.exchange_with_all(chosen, SyncScope::Updates).await;
         renew_enrolments(store).await;
         retry = None;
-        if due_members(store).is_empty() {
+        if members_needing_exchange(store).is_empty() {
             retries.reset();
         } else {
-            retry = Some(retries.delay());
+            retry = Some(retries.next_deadline());
         }
     }
 }
 
 /// Returns the members that need an exchange: those with a host key whose last exchange failed, or
 /// whose announced name and key are not in the roster.
-fn due_members(store: &KeyStore) -> Vec<Member> {
+fn members_needing_exchange(store: &KeyStore) -> Vec<Member> {
     let (trust, mut members) = (store.trust(), store.peers());
     let missed = store.members_with_missed_exchanges(&members);
     members.retain(|member| {
@@ -118,7 +118,7 @@ async fn renew_enrolments(store: &Arc<KeyStore>) {
                     *entry = Enrolment::new(&entry.name, now());
                 }
             }
-            trust.roster.forget_old(now());
+            trust.roster.prune_expired(now());
         });
         store.save_all();
     })
@@ -127,11 +127,11 @@ async fn renew_enrolments(store: &Arc<KeyStore>) {
 
 async fn sync_with_dead(store: &Arc<KeyStore>, gossip: &Handle) {
     let mut members_rx = gossip.members_changed();
-    let mut retries = RETRIES;
+    let mut retries = RETRY_BACKOFF;
     loop {
         sleep(CHANGE_DELAY).await;
         let member_count = members_rx.borrow_and_update().len();
-        let (trust, mut dead) = (store.trust(), gossip.lost().await);
+        let (trust, mut dead) = (store.trust(), gossip.lost_members().await);
         dead.retain(|lost| !lost.has_left && trust.roster.has_name(&lost.name));
         if dead.is_empty() {
             retries.reset();
@@ -145,7 +145,11 @@ async fn sync_with_dead(store: &Arc<KeyStore>, gossip: &Handle) {
         let chosen = Vec::from_iter(dead.sample(&mut rand::rng(), DEAD_CONTACTS));
         let exchanges = chosen.into_iter().map(async |lost| {
             let outcome = store
-                .exchange(lost.addr, ExpectedHost::Named(&lost.name), Extent::News)
+                .exchange(
+                    lost.addr,
+                    ExpectedHost::Named(&lost.name),
+                    SyncScope::Updates,
+                )
                 .await;
             if outcome.is_ok() && store.document() != trust.document {
                 // The keys changed, so sync now: gossip would retry this member only much later.
@@ -153,7 +157,7 @@ async fn sync_with_dead(store: &Arc<KeyStore>, gossip: &Handle) {
             }
         });
         join_all(exchanges).await;
-        tokio::time::sleep_until(retries.delay()).await;
+        tokio::time::sleep_until(retries.next_deadline()).await;
     }
 }
 
@@ -170,7 +174,7 @@ fn is_urgent(before: &Trust, after: &Trust) -> bool {
         || known.all(|key| key != after.document.primary())
 }
 
-async fn spread_urgent_news(store: &Arc<KeyStore>) {
+async fn spread_urgent_updates(store: &Arc<KeyStore>) {
     let mut trust_rx = store.subscribe();
     let mut before = trust_rx.borrow_and_update().clone();
     while trust_rx.changed().await.is_ok() {
@@ -182,7 +186,7 @@ async fn spread_urgent_news(store: &Arc<KeyStore>) {
                     .sample(&mut rand::rng(), URGENT_CONTACTS)
                     .cloned(),
             );
-            store.exchange_with_all(chosen, Extent::News).await;
+            store.exchange_with_all(chosen, SyncScope::Updates).await;
         }
         before = after;
     }

@@ -8,35 +8,35 @@ use std::{
     time::Duration,
 };
 
-use catalog::{Fingerprint, GuestAccess, Scope, TunnelKey};
+use catalog::{Fingerprint, GuestAccess, GuestScope, TunnelKey};
 use cluster_state::member_meta;
 use memberlist::Member;
 use serde::{Deserialize, Serialize};
-use sys::text::{some_of, suggest};
+use sys::text::{format_list, suggest};
 
 use crate::{
-    exchange::{Extent, Outcome, compat::lacks_host_key},
+    exchange::{ExchangeOutcome, SyncScope, compat::lacks_host_key},
     key_document::Protection,
     now, random,
     roster::{
         EXPULSIONS_MAX, GUESTS_MAX, Guest, INVITATIONS_MAX, Id, Invitation, InvitationState, Roster,
     },
     rotation::{self, ChangeError, ChangeReport, KeyChange, KeyProblem},
-    store::{Exclusion, KeyStore},
+    store::{KeyStore, NotMemberError},
 };
 
 /// Minimum length of a fingerprint prefix given on the command line.
 const PREFIX_DIGITS_MIN: usize = 8;
 /// How long `invite` waits for other members to learn of the invitation. The join line works even
 /// if they do not.
-const ANNOUNCE_WITHIN: Duration = Duration::from_secs(1);
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Error of a command. Nothing has changed, unless it is [`Self::Change`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
     /// This host is not a cluster member, so it cannot hand out or change keys.
     #[error(transparent)]
-    NoMember(#[from] Exclusion),
+    NoMember(#[from] NotMemberError),
     /// The cluster still accepts plain text, so hosts without a key could join.
     #[error(
         "gossip of this cluster is not fully encrypted: run `sidecar join-token --finish` first"
@@ -118,7 +118,7 @@ pub struct ExpulsionReport {
 
 /// A command's request to change the join line.
 #[derive(Serialize, Deserialize)]
-pub struct JoinOrder {
+pub struct JoinLineChange {
     /// The new join line; `None` to create a cluster.
     pub line: Option<String>,
     /// For a new cluster: the address at which others should reach this host, if it is not the
@@ -129,7 +129,7 @@ pub struct JoinOrder {
 }
 
 /// Redacts the join line.
-impl fmt::Debug for JoinOrder {
+impl fmt::Debug for JoinLineChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("JoinOrder(hidden)")
     }
@@ -137,7 +137,7 @@ impl fmt::Debug for JoinOrder {
 
 /// A command's request to create an invitation.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct InvitationOrder {
+pub struct InvitationRequest {
     /// Fingerprint of the invitation's secret.
     pub id: Id,
     /// Number of hosts that the invitation admits.
@@ -152,10 +152,10 @@ pub struct InvitationOrder {
 /// If this host cannot admit others.
 pub async fn invite(
     store: &Arc<KeyStore>,
-    InvitationOrder { id, uses, ttl }: InvitationOrder,
+    InvitationRequest { id, uses, ttl }: InvitationRequest,
 ) -> Result<Invitation, CommandError> {
     require_member(store).await?;
-    let made = store.act();
+    let made = store.action_now();
     let invitation = Invitation {
         until: made.at.plus(ttl),
         made,
@@ -170,7 +170,7 @@ pub async fn invite(
                 return Err(CommandError::TooManyInvitations);
             }
             trust.roster.invitations.insert(id, added);
-            trust.roster.forget_old(now());
+            trust.roster.prune_expired(now());
             Ok(())
         })
         .await?;
@@ -180,7 +180,7 @@ pub async fn invite(
 
 /// A command's request to invite a guest.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct GuestOrder {
+pub struct GuestRequest {
     /// Fingerprint of the guest's key pair.
     pub fingerprint: Fingerprint,
     /// Name of the guest.
@@ -188,7 +188,7 @@ pub struct GuestOrder {
     /// See [`GuestAccess::key`].
     pub key: TunnelKey,
     /// The services that the guest may use.
-    pub only: Scope,
+    pub only: GuestScope,
     /// How long the guest has access.
     pub ttl: Duration,
 }
@@ -197,9 +197,12 @@ pub struct GuestOrder {
 ///
 /// # Errors
 /// If this host cannot admit others.
-pub async fn invite_guest(store: &Arc<KeyStore>, order: GuestOrder) -> Result<Guest, CommandError> {
+pub async fn invite_guest(
+    store: &Arc<KeyStore>,
+    order: GuestRequest,
+) -> Result<Guest, CommandError> {
     require_member(store).await?;
-    let made = store.act();
+    let made = store.action_now();
     let guest = Guest {
         name: order.name,
         access: GuestAccess {
@@ -218,7 +221,7 @@ pub async fn invite_guest(store: &Arc<KeyStore>, order: GuestOrder) -> Result<Gu
                 return Err(CommandError::TooManyGuests);
             }
             trust.roster.guests.insert(order.fingerprint, added);
-            trust.roster.forget_old(now());
+            trust.roster.prune_expired(now());
             Ok(())
         })
         .await?;
@@ -229,10 +232,12 @@ pub async fn invite_guest(store: &Arc<KeyStore>, order: GuestOrder) -> Result<Gu
 async fn announce(store: &Arc<KeyStore>) {
     let store = store.clone();
     let announced = sys::task::spawn(async move {
-        store.exchange_with_all(store.peers(), Extent::News).await;
+        store
+            .exchange_with_all(store.peers(), SyncScope::Updates)
+            .await;
     });
     // An unresponsive member must not delay the command's output.
-    let _ = tokio::time::timeout(ANNOUNCE_WITHIN, announced).await;
+    let _ = tokio::time::timeout(ANNOUNCE_TIMEOUT, announced).await;
 }
 
 fn open_invitations(roster: &Roster) -> usize {
@@ -259,7 +264,7 @@ async fn require_member(store: &Arc<KeyStore>) -> Result<(), CommandError> {
 /// If the host is unknown, or a member does not support expulsions.
 pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionReport, CommandError> {
     require_member(store).await?;
-    if let Some(target) = Target::find_guest(subject, &store.trust().roster) {
+    if let Some(target) = ExpelTarget::find_guest(subject, &store.trust().roster) {
         return expel_guest(store, target).await;
     }
     if store.document().protection != Protection::Private {
@@ -267,14 +272,16 @@ pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionRepo
     }
     let members = store.peers();
     let unable = members.iter().filter(|member| lacks_host_key(member));
-    require_none(unable, CommandError::Unable)?;
+    reject_if_any(unable, CommandError::Unable)?;
     let census = take_census(store, subject, &members).await?;
     // Check again: the census may have revealed that this host is expelled itself.
     require_member(store).await?;
 
-    let target = Target::find(subject, &store.trust().roster, &members, &census.absent);
-    let target = target.ok_or_else(|| unknown(store, subject, &census.absent))?;
-    if target.fingerprints.contains(&store.own().fingerprint) && target.name == store.own().name {
+    let target = ExpelTarget::find(subject, &store.trust().roster, &members, &census.absent);
+    let target = target.ok_or_else(|| unknown_host_error(store, subject, &census.absent))?;
+    if target.fingerprints.contains(&store.identity().fingerprint)
+        && target.name == store.identity().name
+    {
         return Err(CommandError::OwnHost);
     }
     let all_members = store
@@ -282,7 +289,7 @@ pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionRepo
         .map(memberlist::Handle::members)
         .unwrap_or_default();
     let shares_key = |member: &&Member| member.name != target.name && target.is_key_of(member);
-    require_none(
+    reject_if_any(
         all_members.iter().filter(shares_key),
         CommandError::SharedKey,
     )?;
@@ -294,10 +301,10 @@ pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionRepo
     let guests = BTreeSet::from_iter(guests.map(|guest| guest.name.clone()));
     let cancelled = match target.is_expelled {
         true => 0,
-        false => record(store, &target, all_members).await?,
+        false => record_expulsion(store, &target, all_members).await?,
     };
     let mut change = rotation::change(store, KeyChange::Expel, &census.silent).await?;
-    let away = sort_absent(&store.trust().roster, &mut change);
+    let away = classify_absent_hosts(&store.trust().roster, &mut change);
     Ok(ExpulsionReport {
         host: target.name,
         fingerprints: target.fingerprints,
@@ -311,9 +318,9 @@ pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionRepo
 
 async fn expel_guest(
     store: &Arc<KeyStore>,
-    target: Target,
+    target: ExpelTarget,
 ) -> Result<ExpulsionReport, CommandError> {
-    let (command, fingerprints) = (store.act(), target.fingerprints.clone());
+    let (command, fingerprints) = (store.action_now(), target.fingerprints.clone());
     store
         .update_async(move |trust| {
             for fingerprint in &fingerprints {
@@ -344,14 +351,14 @@ async fn expel_guest(
     })
 }
 
-fn require_none<'a>(
+fn reject_if_any<'a>(
     members: impl Iterator<Item = &'a Member>,
     error: fn(String) -> CommandError,
 ) -> Result<(), CommandError> {
     let names = Vec::from_iter(members.map(|member| &member.name));
     match names.is_empty() {
         true => Ok(()),
-        false => Err(error(some_of(names))),
+        false => Err(error(format_list(names))),
     }
 }
 
@@ -371,7 +378,7 @@ async fn take_census(
 ) -> Result<Census, CommandError> {
     let mut census = Census {
         silent: BTreeSet::new(),
-        absent: store.absent().await,
+        absent: store.absent_members().await,
     };
     let is_subject = |member: &Member| {
         let fingerprint = member_meta::host_key(&member.meta);
@@ -381,18 +388,18 @@ async fn take_census(
     let others = members.iter().filter(|member| !is_subject(member)).cloned();
     let mut with_own_keys = Vec::new();
     for (member, outcome) in store
-        .exchange_with_all(others.collect(), Extent::Census)
+        .exchange_with_all(others.collect(), SyncScope::Census)
         .await
     {
         match outcome {
-            Ok(Outcome::Shared(holding)) => census.absent.extend(holding.absent),
-            Ok(Outcome::OwnKeys(_)) => with_own_keys.push(member),
+            Ok(ExchangeOutcome::Shared(holding)) => census.absent.extend(holding.absent),
+            Ok(ExchangeOutcome::OwnKeys(_)) => with_own_keys.push(member),
             Err(_) => {
                 census.silent.insert(member.name);
             }
         }
     }
-    require_none(with_own_keys.iter(), CommandError::Unable)?;
+    reject_if_any(with_own_keys.iter(), CommandError::Unable)?;
     Ok(census)
 }
 
@@ -400,12 +407,12 @@ fn is_prefix(text: &str, fingerprint: Fingerprint) -> bool {
     text.len() >= PREFIX_DIGITS_MIN && fingerprint.to_string().starts_with(text)
 }
 
-fn unknown(store: &KeyStore, subject: &str, absent: &BTreeSet<String>) -> CommandError {
+fn unknown_host_error(store: &KeyStore, subject: &str, absent: &BTreeSet<String>) -> CommandError {
     let trust = store.trust();
     let enrolled = trust.roster.hosts.values().map(|host| &host.name);
     let guests = trust.roster.guests.values().map(|guest| &guest.name);
     let names = Vec::from_iter(enrolled.chain(absent).chain(guests).cloned());
-    let nearest = suggest::nearest(subject, &names).unwrap_or(&store.own().name);
+    let nearest = suggest::nearest(subject, &names).unwrap_or(&store.identity().name);
     CommandError::UnknownHost {
         name: subject.to_owned(),
         nearest: nearest.to_owned(),
@@ -414,13 +421,13 @@ fn unknown(store: &KeyStore, subject: &str, absent: &BTreeSet<String>) -> Comman
 
 /// The host or guest to expel.
 #[derive(Debug, PartialEq, Eq)]
-struct Target {
+struct ExpelTarget {
     name: String,
     fingerprints: BTreeSet<Fingerprint>,
     is_expelled: bool,
 }
 
-impl Target {
+impl ExpelTarget {
     /// Looks up a host. A name matches every installation that has used it; a fingerprint matches
     /// only one.
     fn find(
@@ -475,14 +482,14 @@ impl Target {
 }
 
 /// Adds the expulsion to the roster. Returns the number of invitations that it cancels.
-async fn record(
+async fn record_expulsion(
     store: &Arc<KeyStore>,
-    target: &Target,
+    target: &ExpelTarget,
     members: Vec<Member>,
 ) -> Result<usize, CommandError> {
     let id = Fingerprint(random().map_err(|_| ChangeError::NoRandomness)?);
     let (made, name, fingerprints) = (
-        store.act(),
+        store.action_now(),
         target.name.clone(),
         target.fingerprints.clone(),
     );
@@ -509,7 +516,7 @@ async fn record(
 
 /// Returns the offline hosts that get the new key when they return. Offline hosts that are not in
 /// the roster stay in the report, marked as locked out.
-fn sort_absent(roster: &Roster, report: &mut ChangeReport) -> BTreeSet<String> {
+fn classify_absent_hosts(roster: &Roster, report: &mut ChangeReport) -> BTreeSet<String> {
     let problems = &mut report.problems;
     problems.retain(|name, problem| *problem != KeyProblem::Away || !roster.has_name(name));
     for problem in problems.values_mut() {

@@ -4,23 +4,23 @@
 use std::{collections::BTreeSet, io};
 
 use catalog::{Fingerprint, TunnelKey};
-use memberlist::Turn;
+use memberlist::ConnectionPermit;
 use net::host_key::{Pass, has_pass};
 use tokio::net::TcpStream;
 
 use crate::{
     guest_line::GuestLine,
     now,
-    peer_connection::{Greeting, OwnHost, PeerConnection, Purpose},
+    peer_connection::{GuestPurpose, Hello, HostIdentity, PeerConnection},
     roster::Guest,
     store::KeyStore,
-    trust::Refusal,
+    trust::Rejection,
 };
 
 /// The client side of a guest connection.
 #[derive(Debug, Clone)]
-pub struct GuestHost {
-    own: OwnHost,
+pub struct GuestClient {
+    own: HostIdentity,
     pass_key: TunnelKey,
 }
 
@@ -29,33 +29,33 @@ pub struct GuestHost {
 pub enum ConnectError {
     /// A member reports that the invitation has expired or was revoked.
     #[error(transparent)]
-    Ended(Refusal),
+    Ended(Rejection),
     /// This machine does not serve the guest. Another one may.
     #[error(transparent)]
-    Refused(Refusal),
+    Refused(Rejection),
     /// The connection failed or the host did not respond.
     #[error(transparent)]
     Failed(#[from] io::Error),
 }
 
-impl From<Refusal> for ConnectError {
+impl From<Rejection> for ConnectError {
     /// Classifies a rejection from an authenticated member.
-    fn from(refusal: Refusal) -> Self {
+    fn from(refusal: Rejection) -> Self {
         match refusal {
-            Refusal::Expired(_) | Refusal::GuestExpelled(_) => Self::Ended(refusal),
+            Rejection::Expired(_) | Rejection::GuestExpelled(_) => Self::Ended(refusal),
             _ => Self::Refused(refusal),
         }
     }
 }
 
-impl GuestHost {
+impl GuestClient {
     /// Creates the client from a guest's join line.
     ///
     /// # Errors
     /// If the TLS library rejects a setting.
     pub fn new(line: &GuestLine) -> io::Result<Self> {
         Ok(Self {
-            own: OwnHost::new("", &line.host_key(), "", "")?,
+            own: HostIdentity::new("", &line.host_key(), "", "")?,
             pass_key: line.pass_key(),
         })
     }
@@ -67,23 +67,23 @@ impl GuestHost {
     pub async fn connect(
         &self,
         tcp: TcpStream,
-        purpose: Purpose,
+        purpose: GuestPurpose,
         expelled: &BTreeSet<Fingerprint>,
     ) -> Result<(PeerConnection, String), ConnectError> {
-        let mut connection = self.own.begin(tcp).await?;
+        let mut connection = self.own.connect(tcp).await?;
         if expelled.contains(&connection.peer) {
-            return Err(ConnectError::Refused(Refusal::NotServing));
+            return Err(ConnectError::Refused(Rejection::NotServing));
         }
-        let greeting = Greeting {
+        let greeting = Hello {
             guest: Some(purpose),
-            ..Greeting::default()
+            ..Hello::default()
         };
         connection.send(&greeting).await?;
-        let (theirs, peer) = connection.receive_greeting().await?;
+        let (theirs, peer) = connection.receive_hello().await?;
         // Authenticate the peer before believing its rejection: an untrusted host must not be able
         // to make the guest give up.
         if !has_pass(peer.fingerprint, &peer.passes, &self.pass_key) {
-            return Err(ConnectError::Refused(Refusal::UnknownGuest));
+            return Err(ConnectError::Refused(Rejection::UnknownGuest));
         }
         match theirs.refusal {
             Some(refusal) => Err(refusal.into()),
@@ -96,9 +96,9 @@ impl GuestHost {
 #[derive(Debug)]
 pub struct IncomingGuest {
     pub(crate) connection: PeerConnection,
-    pub(crate) purpose: Purpose,
+    pub(crate) purpose: GuestPurpose,
     /// Held so that unauthenticated clients count against gossip's connection limits.
-    pub(crate) _turn: Turn,
+    pub(crate) _turn: ConnectionPermit,
 }
 
 impl IncomingGuest {
@@ -112,27 +112,27 @@ impl IncomingGuest {
     ///
     /// # Errors
     /// If the connection fails.
-    pub async fn greet(
+    pub async fn send_hello(
         mut self,
         store: &KeyStore,
         is_serving: bool,
     ) -> io::Result<Option<PeerConnection>> {
-        let (trust, own) = (store.trust(), store.own());
+        let (trust, own) = (store.trust(), store.identity());
         let greeting = match trust.roster.guests.get(&self.connection.peer) {
-            Some(guest) => Greeting {
-                refusal: match store.judge_guest(self.connection.peer) {
-                    Ok(_) => (!is_serving).then_some(Refusal::NotServing),
+            Some(guest) => Hello {
+                refusal: match store.authorize_guest(self.connection.peer) {
+                    Ok(_) => (!is_serving).then_some(Rejection::NotServing),
                     Err(refusal) => Some(refusal),
                 },
-                ..own.greeting(vec![Pass::new(&guest.access.key, own.fingerprint)])
+                ..own.hello(vec![Pass::new(&guest.access.key, own.fingerprint)])
             },
-            None => Greeting {
-                refusal: Some(Refusal::UnknownGuest),
-                ..Greeting::default()
+            None => Hello {
+                refusal: Some(Rejection::UnknownGuest),
+                ..Hello::default()
             },
         };
         self.connection.send(&greeting).await?;
-        let goes_on = greeting.refusal.is_none() && self.purpose == Purpose::Follow;
+        let goes_on = greeting.refusal.is_none() && self.purpose == GuestPurpose::Follow;
         Ok(goes_on.then_some(self.connection))
     }
 }
@@ -142,9 +142,10 @@ impl KeyStore {
     ///
     /// # Errors
     /// If this host may not serve it now.
-    pub fn judge_guest(&self, fingerprint: Fingerprint) -> Result<Guest, Refusal> {
+    pub fn authorize_guest(&self, fingerprint: Fingerprint) -> Result<Guest, Rejection> {
         // An expelled host gets no updates, so it would not know if the guest was revoked.
-        self.require_membership().map_err(|_| Refusal::NotServing)?;
-        self.trust().judge_guest(fingerprint, now()).cloned()
+        self.require_membership()
+            .map_err(|_| Rejection::NotServing)?;
+        self.trust().authorize_guest(fingerprint, now()).cloned()
     }
 }

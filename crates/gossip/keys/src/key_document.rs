@@ -39,7 +39,7 @@ pub struct StoredKeys {
 
 impl StoredKeys {
     /// Returns the stored keys, unless `token` belongs to another cluster.
-    pub(super) fn resumed(&self, token: &JoinToken) -> Option<&KeyDocument> {
+    pub(super) fn document_for_token(&self, token: &JoinToken) -> Option<&KeyDocument> {
         let document = &self.document;
         let is_known = document.knows(&token.key) || self.token.as_ref() == Some(&token.key);
         is_known.then_some(document)
@@ -52,10 +52,10 @@ impl StoredKeys {
 
     /// Parses the serialised form; `None` if it is invalid or of a newer version.
     pub fn decode(text: &str) -> Option<Self> {
-        let mut form: DocumentForm = sys::json::decode(text).ok()?;
+        let mut form: SerializedKeys = sys::json::decode(text).ok()?;
         let token = form.token.take().and_then(decode_key);
         Some(Self {
-            document: form.document()?,
+            document: form.into_document()?,
             token,
         })
     }
@@ -81,7 +81,7 @@ pub struct KeyDocument {
 
 impl KeyDocument {
     /// Returns the initial keys of a cluster created with `token`.
-    pub fn of(token: &JoinToken) -> Self {
+    pub fn from_token(token: &JoinToken) -> Self {
         Self::new(token.key.clone(), token.is_open)
     }
 
@@ -103,9 +103,9 @@ impl KeyDocument {
     }
 
     /// Returns the keys for a host that starts with `token`: the stored ones, unless the token is of another cluster.
-    pub fn resumed(stored: Option<&StoredKeys>, token: &JoinToken) -> Self {
-        let stored = stored.and_then(|stored| stored.resumed(token));
-        stored.cloned().unwrap_or_else(|| Self::of(token))
+    pub fn stored_or_initial(stored: Option<&StoredKeys>, token: &JoinToken) -> Self {
+        let stored = stored.and_then(|stored| stored.document_for_token(token));
+        stored.cloned().unwrap_or_else(|| Self::from_token(token))
     }
 
     /// The key that encrypts.
@@ -174,7 +174,7 @@ impl KeyDocument {
 
     /// The next revision with another protection.
     #[must_use]
-    pub fn protected(&self, protection: Protection) -> Self {
+    pub fn with_protection(&self, protection: Protection) -> Self {
         Self {
             revision: self.revision + 1,
             protection,
@@ -187,7 +187,7 @@ impl KeyDocument {
     pub fn with_next(&self, key: Key) -> Option<Self> {
         let document = Self {
             next: Some(key),
-            ..self.protected(self.protection)
+            ..self.with_protection(self.protection)
         };
         document.is_valid().then_some(document)
     }
@@ -199,7 +199,7 @@ impl KeyDocument {
     /// Returns the next revision, in which the distributed key is the primary key.
     #[must_use]
     pub fn with_next_in_use(&self) -> Self {
-        let mut document = self.protected(self.protection);
+        let mut document = self.with_protection(self.protection);
         if let Some(next) = document.next.take() {
             let previous = std::mem::replace(&mut document.key, next);
             document.old.push(previous);
@@ -215,7 +215,7 @@ impl KeyDocument {
 
     /// Returns the next revision, with every non-primary key that `is_unwanted` retired.
     pub(super) fn without_keys(&self, is_unwanted: impl Fn(&Key) -> bool) -> Self {
-        let mut document = self.protected(self.protection);
+        let mut document = self.with_protection(self.protection);
         let old = document.old.extract_if(.., |key| is_unwanted(key));
         document.retired.extend(old);
         let next = document.next.take_if(|key| is_unwanted(key));
@@ -231,7 +231,7 @@ impl KeyDocument {
     }
 
     fn encode_with(&self, token: Option<&Key>) -> Zeroizing<String> {
-        let form = DocumentForm {
+        let form = SerializedKeys {
             version: VERSION,
             revision: self.revision,
             protection: self.protection,
@@ -261,7 +261,7 @@ impl KeyDocument {
 pub(crate) const VERSION: u32 = 1;
 
 #[derive(Serialize, Deserialize)]
-struct DocumentForm {
+struct SerializedKeys {
     version: u32,
     revision: u64,
     protection: Protection,
@@ -274,8 +274,8 @@ struct DocumentForm {
     token: Option<String>,
 }
 
-impl DocumentForm {
-    fn document(self) -> Option<KeyDocument> {
+impl SerializedKeys {
+    fn into_document(self) -> Option<KeyDocument> {
         let key = decode_key(self.key);
         let next = match self.next {
             Some(text) => Some(decode_key(text)?),
@@ -323,7 +323,7 @@ pub(crate) mod tests {
 
     #[test]
     fn stored_keys_resume_only_with_token_of_same_cluster() {
-        let first = KeyDocument::of(&token(1));
+        let first = KeyDocument::from_token(&token(1));
         let rotated = rotate(&first, 2);
         assert_eq!(*rotated.primary(), token(2).key);
         let finished = rotated.without_old_keys();
@@ -334,12 +334,12 @@ pub(crate) mod tests {
             token: None,
         };
         for fill in [1, 2] {
-            let resumed = KeyDocument::resumed(Some(&stored), &token(fill));
+            let resumed = KeyDocument::stored_or_initial(Some(&stored), &token(fill));
             assert_eq!(resumed, finished);
         }
-        let other = KeyDocument::resumed(Some(&stored), &token(3));
-        assert_eq!(other, KeyDocument::of(&token(3)));
-        assert_eq!(KeyDocument::resumed(None, &token(1)), first);
+        let other = KeyDocument::stored_or_initial(Some(&stored), &token(3));
+        assert_eq!(other, KeyDocument::from_token(&token(3)));
+        assert_eq!(KeyDocument::stored_or_initial(None, &token(1)), first);
     }
 
     fn rotate(document: &KeyDocument, fill: u8) -> KeyDocument {
@@ -349,7 +349,7 @@ pub(crate) mod tests {
 
     #[test]
     fn last_start_token_survives_any_number_of_rotations() {
-        let mut document = KeyDocument::of(&token(0));
+        let mut document = KeyDocument::from_token(&token(0));
         for fill in 1..=100 {
             document = rotate(&document, fill).without_old_keys();
         }
@@ -358,15 +358,21 @@ pub(crate) mod tests {
             token: Some(token(0).key),
         };
         let stored = StoredKeys::decode(&stored.encode()).unwrap();
-        assert_eq!(KeyDocument::resumed(Some(&stored), &token(0)), document);
-        assert_ne!(KeyDocument::resumed(Some(&stored), &token(1)), document);
+        assert_eq!(
+            KeyDocument::stored_or_initial(Some(&stored), &token(0)),
+            document
+        );
+        assert_ne!(
+            KeyDocument::stored_or_initial(Some(&stored), &token(1)),
+            document
+        );
         // The token is not sent to other agents.
         assert!(!document.encode().contains("token"));
     }
 
     #[test]
     fn at_most_sixteen_keys_are_valid() {
-        let mut document = KeyDocument::of(&token(0));
+        let mut document = KeyDocument::from_token(&token(0));
         for fill in 1..16 {
             document = rotate(&document, fill);
         }
@@ -392,7 +398,7 @@ pub(crate) mod tests {
 
     #[test]
     fn concurrent_changes_have_one_winner() {
-        let first = KeyDocument::of(&token(1));
+        let first = KeyDocument::from_token(&token(1));
         let [a, b] = [2, 3].map(|fill| first.with_next(token(fill).key).unwrap());
         assert_ne!(a.supersedes(&b), b.supersedes(&a));
         assert!(!a.supersedes(&a));

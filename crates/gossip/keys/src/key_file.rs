@@ -10,7 +10,7 @@ use std::{
 
 use data_encoding::BASE64;
 use memberlist::{Handle, Key, Keyring};
-use problem::{Problem, shell_word};
+use problem::{Problem, shell_quote};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use zeroize::Zeroizing;
@@ -20,10 +20,10 @@ use sys::files::secret_file;
 use super::token::JoinToken;
 
 /// Component name under which problems are reported.
-const PART: &str = "keys";
+const COMPONENT: &str = "keys";
 /// Suggested fix for an unusable key file. It offers no command, because generating a new key would
 /// cut the host off.
-const COPY: &str = "copy the file from another host of the cluster; for a new cluster, `sidecar keygen` makes a key";
+const COPY_FILE_FIX: &str = "copy the file from another host of the cluster; for a new cluster, `sidecar keygen` makes a key";
 
 /// Source of gossip keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,24 +70,24 @@ pub fn parse_file(path: &Path, text: &str) -> Result<Keyring, Problem> {
         let key = parse_key(line).map_err(|error| {
             let what = format!("gossip key file {path:?}, line {number} is not a key");
             let cause = format!("it is {error}, expected 16, 24 or 32 bytes in base64");
-            let problem = unusable(path, what, cause);
+            let problem = unusable_file_problem(path, what, cause);
             // Without the first key, this host would encrypt with one that others may lack.
             if keys.is_empty() {
                 return problem;
             }
-            let file = shell_word(&problem.subject);
+            let file = shell_quote(&problem.subject);
             let problem = problem.fix("correct the line, or comment it out");
             problem.run(format!("sudo sed -i '{number}s/^/#/' {file}"))
         });
         keys.push(key?);
     }
     let what = format!("gossip key file {path:?} is not valid");
-    Keyring::from_keys(keys).map_err(|error| unusable(path, what, error))
+    Keyring::from_keys(keys).map_err(|error| unusable_file_problem(path, what, error))
 }
 
-fn unusable(path: &Path, what: String, cause: impl ToString) -> Problem {
-    let problem = Problem::failed(PART, what).about(path.display());
-    problem.because(cause).fix(COPY)
+fn unusable_file_problem(path: &Path, what: String, cause: impl ToString) -> Problem {
+    let problem = Problem::failed(COMPONENT, what).about(path.display());
+    problem.because(cause).fix(COPY_FILE_FIX)
 }
 
 /// Loads the initial keys.
@@ -108,12 +108,12 @@ pub async fn load(keys: &GossipKeys) -> Result<Option<Keyring>, Problem> {
 /// # Errors
 /// If the file has no valid keys.
 pub async fn load_file(path: &Path) -> Result<Keyring, Problem> {
-    read(path, secret_file::read(path).await)
+    parse_read_result(path, secret_file::read(path).await)
 }
 
-fn read(path: &Path, read: io::Result<Zeroizing<String>>) -> Result<Keyring, Problem> {
+fn parse_read_result(path: &Path, read: io::Result<Zeroizing<String>>) -> Result<Keyring, Problem> {
     let text = read.map_err(|error| {
-        let problem = unusable(
+        let problem = unusable_file_problem(
             path,
             format!("cannot read gossip key file {path:?}"),
             &error,
@@ -123,7 +123,7 @@ fn read(path: &Path, read: io::Result<Zeroizing<String>>) -> Result<Keyring, Pro
         }
         let (user, file) = (
             rustix::process::geteuid().as_raw(),
-            shell_word(&problem.subject),
+            shell_quote(&problem.subject),
         );
         let problem = problem.fix("make the agent's user the owner of the file");
         problem.run(format!("sudo chown {user} {file} && sudo chmod u+r {file}"))
@@ -133,13 +133,20 @@ fn read(path: &Path, read: io::Result<Zeroizing<String>>) -> Result<Keyring, Pro
 
 /// Updates the keys of a running member when the file changes, until `shutdown`.
 pub async fn follow(path: PathBuf, gossip: Handle, shutdown: CancellationToken) {
-    secret_file::follow(path.clone(), shutdown, |text| take(&path, &gossip, text)).await;
+    secret_file::follow(path.clone(), shutdown, |text| {
+        apply_file(&path, &gossip, text)
+    })
+    .await;
 }
 
 /// Applies the keys in the file. On failure, returns a problem that says the previous keys stay in
 /// use.
-fn take(path: &Path, gossip: &Handle, text: io::Result<Zeroizing<String>>) -> Result<(), Problem> {
-    let keyring = read(path, text).map_err(|mut problem| {
+fn apply_file(
+    path: &Path,
+    gossip: &Handle,
+    text: io::Result<Zeroizing<String>>,
+) -> Result<(), Problem> {
+    let keyring = parse_read_result(path, text).map_err(|mut problem| {
         problem
             .cause
             .push_str("; the previous gossip keys stay in use");

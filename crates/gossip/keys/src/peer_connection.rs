@@ -1,11 +1,11 @@
 //! TLS connections between agents at their gossip ports, in which both sides prove their host keys. A message is its
-//! length in four bytes, and JSON. Each side begins with a [`Greeting`].
+//! length in four bytes, and JSON. Each side begins with a [`Hello`].
 
 use std::{fmt, io, net::SocketAddr, sync::Arc};
 
 use catalog::{Fingerprint, TunnelKey};
 use memberlist::{APP_CONNECTION_MARK, KeysInUse};
-use net::host_key::{KeyPair, Pass, client_config, peer_of, server_config};
+use net::host_key::{KeyPair, Pass, client_config, peer_fingerprint, server_config};
 use rustls::{
     client::AlwaysResolvesClientRawPublicKeys, pki_types::ServerName,
     server::AlwaysResolvesServerRawPublicKeys,
@@ -21,19 +21,19 @@ use zeroize::Zeroizing;
 use crate::{
     roster::Id,
     token::Secret,
-    trust::{Peer, Refusal},
+    trust::{Peer, Rejection},
 };
 
 /// Name and version of the protocol, for ALPN.
 const PROTOCOL: &[u8] = b"sidecar-call/1";
 /// Maximum length of a greeting. Small, because any untrusted machine may send one.
-const GREETING_BYTES_MAX: usize = 8 << 10;
+const HELLO_BYTES_MAX: usize = 8 << 10;
 /// Maximum length of a message from a trusted peer.
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
 
 /// This host's identity and TLS configuration for peer connections.
 #[derive(Clone)]
-pub struct OwnHost {
+pub struct HostIdentity {
     /// Its name.
     pub name: String,
     /// Fingerprint of its key.
@@ -44,7 +44,7 @@ pub struct OwnHost {
     acceptor: TlsAcceptor,
 }
 
-impl fmt::Debug for OwnHost {
+impl fmt::Debug for HostIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "OwnHost({:?}, {})", self.name, self.fingerprint)
     }
@@ -54,7 +54,7 @@ impl fmt::Debug for OwnHost {
 /// is only sent to its inviter.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Greeting {
+pub(crate) struct Hello {
     pub(crate) name: String,
     pub(crate) cluster: (String, String),
     pub(crate) passes: Vec<Pass>,
@@ -68,24 +68,24 @@ pub(crate) struct Greeting {
     pub(crate) candidate: Option<SocketAddr>,
     /// From a guest: why it connects.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) guest: Option<Purpose>,
+    pub(crate) guest: Option<GuestPurpose>,
     /// From a client: whether members cannot reach it, and so may consider it offline. Such a
     /// client connects on its own after each key change.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_detached: bool,
     /// From a server: why it rejects the client. The connection is then closed.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) refusal: Option<Refusal>,
+    pub(crate) refusal: Option<Rejection>,
     /// From a server with operator-managed keys: its encryption settings. The connection is then
     /// closed.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) own_keys: Option<Verification>,
+    pub(crate) own_keys: Option<EncryptionFlags>,
 }
 
 /// Why a guest connects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Purpose {
+pub enum GuestPurpose {
     /// The guest subscribes to the catalog and its changes.
     Follow,
     /// The guest only tests whether this host is reachable. The connection closes after the
@@ -95,15 +95,15 @@ pub enum Purpose {
 
 /// Whether a host enforces gossip encryption in each direction.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Verification {
+pub(crate) struct EncryptionFlags {
     /// Whether the host rejects plain text.
     pub(crate) incoming: bool,
     /// Whether the host encrypts outgoing gossip.
     pub(crate) outgoing: bool,
 }
 
-impl Verification {
-    pub(crate) fn of(keys: &KeysInUse) -> Self {
+impl EncryptionFlags {
+    pub(crate) fn from_keys(keys: &KeysInUse) -> Self {
         Self {
             incoming: keys.verify_incoming,
             outgoing: keys.verify_outgoing,
@@ -134,7 +134,7 @@ impl fmt::Debug for PeerConnection {
     }
 }
 
-impl OwnHost {
+impl HostIdentity {
     /// Creates the identity from the `seed` of the host's key pair, and its cluster's name and
     /// gossip label.
     ///
@@ -154,35 +154,35 @@ impl OwnHost {
     }
 
     /// Returns a greeting with these passes.
-    pub(crate) fn greeting(&self, passes: Vec<Pass>) -> Greeting {
-        Greeting {
+    pub(crate) fn hello(&self, passes: Vec<Pass>) -> Hello {
+        Hello {
             name: self.name.clone(),
             cluster: self.cluster.clone(),
             passes,
-            ..Greeting::default()
+            ..Hello::default()
         }
     }
 
     /// Performs the TLS handshake as the client.
-    pub(crate) async fn begin(&self, mut tcp: TcpStream) -> io::Result<PeerConnection> {
+    pub(crate) async fn connect(&self, mut tcp: TcpStream) -> io::Result<PeerConnection> {
         tcp.set_nodelay(true)?;
         tcp.write_all(&[APP_CONNECTION_MARK]).await?;
         // Using an IP address as the server name omits SNI from the handshake.
         let name = ServerName::from(tcp.peer_addr()?.ip());
-        PeerConnection::of(self.connector.connect(name, tcp).await?.into())
+        PeerConnection::from_tls(self.connector.connect(name, tcp).await?.into())
     }
 
     /// Performs the TLS handshake as the server. Nothing may have been read from `tcp` yet.
     pub(crate) async fn accept(&self, mut tcp: TcpStream) -> io::Result<PeerConnection> {
         tcp.set_nodelay(true)?;
         let _mark = tcp.read_u8().await?;
-        PeerConnection::of(self.acceptor.accept(tcp).await?.into())
+        PeerConnection::from_tls(self.acceptor.accept(tcp).await?.into())
     }
 }
 
 impl PeerConnection {
-    fn of(tls: TlsStream<TcpStream>) -> io::Result<Self> {
-        let peer = peer_of(tls.get_ref().1).ok_or(io::ErrorKind::PermissionDenied)?;
+    fn from_tls(tls: TlsStream<TcpStream>) -> io::Result<Self> {
+        let peer = peer_fingerprint(tls.get_ref().1).ok_or(io::ErrorKind::PermissionDenied)?;
         Ok(Self {
             tls,
             peer,
@@ -223,8 +223,8 @@ impl PeerConnection {
     }
 
     /// Receives the greeting, and returns it with the peer that it describes.
-    pub(crate) async fn receive_greeting(&mut self) -> io::Result<(Greeting, Peer)> {
-        let greeting: Greeting = self.receive_up_to(GREETING_BYTES_MAX).await?;
+    pub(crate) async fn receive_hello(&mut self) -> io::Result<(Hello, Peer)> {
+        let greeting: Hello = self.receive_up_to(HELLO_BYTES_MAX).await?;
         let peer = Peer {
             fingerprint: self.peer,
             name: greeting.name.clone(),

@@ -3,20 +3,20 @@
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use cluster_state::{join::seeds::LineSource, member_meta};
+use cluster_state::{join::seeds::JoinLineSource, member_meta};
 use memberlist::{Handle, Member};
 use problem::{Problem, Reporter};
-use sys::text::at_most;
+use sys::text::format_list_up_to;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     key_document::{KeyDocument, Protection},
-    roster::Act,
+    roster::HostAction,
     store::{
         KeyStore, host_key_file,
         state_files::{self, KEYS_FILE},
     },
-    trust::{Refusal, Trust},
+    trust::{Rejection, Trust},
 };
 
 /// Time after which a step of a key change counts as interrupted. Twice as long as a running
@@ -26,7 +26,7 @@ const STEP_TIME_MAX: Duration = Duration::from_secs(20);
 const MANUAL_CHANGE_TIME_MAX: Duration = Duration::from_secs(3600);
 /// Interval between checks of the number of operator-managed keys.
 const COUNT_INTERVAL: Duration = Duration::from_secs(2);
-const FINISH: &str = "sudo sidecar join-token --finish";
+const FINISH_COMMAND: &str = "sudo sidecar join-token --finish";
 /// Remedy and command for a single host without a key.
 pub const INVITE_AND_JOIN: &str = "to join a cluster, paste an invitation from one of its members into \
                                    `sudo sidecar join`; to create a cluster";
@@ -35,7 +35,7 @@ pub const INVITE: &str = "sudo sidecar invite";
 
 /// Returns the problem to report for an agent that starts without keys and seeds, although an
 /// earlier run encrypted its gossip. Blocks.
-pub fn lost_line(state_directory: &Path) -> Option<Problem> {
+pub fn lost_join_line_problem(state_directory: &Path) -> Option<Problem> {
     let stored = state_files::read(state_directory).ok()??;
     (stored.token.is_some() && stored.document.protection != Protection::Open).then(|| {
         Problem::failed("keys", "this host has lost its join line, and runs alone in plain text")
@@ -49,7 +49,7 @@ pub fn lost_line(state_directory: &Path) -> Option<Problem> {
 }
 
 /// Reports problems with agent-managed keys. Never returns.
-pub async fn report(store: Arc<KeyStore>, line: LineSource) {
+pub async fn report(store: Arc<KeyStore>, line: JoinLineSource) {
     tokio::join!(report_changes(&store), report_line(&store, line));
 }
 
@@ -59,7 +59,7 @@ async fn report_changes(store: &KeyStore) {
     loop {
         let trust = trust_rx.borrow_and_update().clone();
         // An expulsion retires the old key by itself, so the operator need not be told to.
-        reporter.set(old_key(&trust.document).filter(|_| !trust.has_compromised_key()));
+        reporter.set(old_key_problem(&trust.document).filter(|_| !trust.has_compromised_key()));
         let is_other = |newer: &Arc<Trust>| {
             newer.document != trust.document
                 || newer.has_compromised_key() != trust.has_compromised_key()
@@ -68,30 +68,33 @@ async fn report_changes(store: &KeyStore) {
             .await
             .is_err();
         if has_stalled {
-            let problem = compromised_key(&trust).or_else(|| interruption(&trust.document));
-            reporter.set(problem.or_else(|| old_key(&trust.document)));
+            let problem = compromised_key_problem(&trust)
+                .or_else(|| interrupted_change_problem(&trust.document));
+            reporter.set(problem.or_else(|| old_key_problem(&trust.document)));
             // Cannot fail: the store owns the sender.
             let _ = trust_rx.wait_for(is_other).await;
         }
     }
 }
 
-async fn report_line(store: &KeyStore, line: LineSource) {
+async fn report_line(store: &KeyStore, line: JoinLineSource) {
     let mut reporter = Reporter::default();
     let mut trust_rx = store.subscribe();
     loop {
-        let expulsion = store.expulsion().map(|command| expelled(command, line));
+        let expulsion = store
+            .expulsion()
+            .map(|command| expelled_problem(command, line));
         // Only a line from the settings matters: a stored line would be lost along with the keys.
-        let is_retired = line == LineSource::Setting && store.has_retired_line();
-        reporter.set(expulsion.or_else(|| is_retired.then(retired_line)));
+        let is_retired = line == JoinLineSource::Setting && store.has_retired_line();
+        reporter.set(expulsion.or_else(|| is_retired.then(retired_line_problem)));
         // Cannot fail: the store owns the sender.
         let _ = trust_rx.changed().await;
     }
 }
 
-fn expelled(command: Act, line: LineSource) -> Problem {
+fn expelled_problem(command: HostAction, line: JoinLineSource) -> Problem {
     Problem::failed("keys", "this host is no longer a member of its cluster")
-        .because(Refusal::Expelled(command))
+        .because(Rejection::Expelled(command))
         .fix(format!(
             "to admit it again, run this on a member, and {}",
             line.how_to_replace()
@@ -99,7 +102,7 @@ fn expelled(command: Act, line: LineSource) -> Problem {
         .run(INVITE)
 }
 
-fn retired_line() -> Problem {
+fn retired_line_problem() -> Problem {
     Problem::warning("keys", "the line in SIDECAR_JOIN is no longer valid")
         .because("the key has changed, so this host could not rejoin its cluster if SIDECAR_STATE_DIR were lost")
         .fix("set SIDECAR_JOIN to the line that this prints, and restart the agent")
@@ -114,7 +117,7 @@ pub async fn report_shared_pair(own: String, gossip: Handle) {
         let members = members_rx.borrow_and_update().clone();
         // A renamed host has both names for a moment.
         let has_lasted = timeout(STEP_TIME_MAX, members_rx.changed()).await.is_err();
-        let problem = shared_pair(&own, &members);
+        let problem = shared_pair_problem(&own, &members);
         if has_lasted || problem.is_none() {
             reporter.set(problem);
         }
@@ -124,7 +127,7 @@ pub async fn report_shared_pair(own: String, gossip: Handle) {
     }
 }
 
-fn shared_pair(own: &str, members: &[Member]) -> Option<Problem> {
+fn shared_pair_problem(own: &str, members: &[Member]) -> Option<Problem> {
     let key_of = |member: &Member| member_meta::host_key(&member.meta);
     let key = key_of(members.iter().find(|member| member.name == own)?)?;
     let twins = members
@@ -134,7 +137,10 @@ fn shared_pair(own: &str, members: &[Member]) -> Option<Problem> {
     (!twins.is_empty()).then(|| {
         Problem::warning(
             "keys",
-            format!("{} has the same key pair as this host", at_most(twins, 4)),
+            format!(
+                "{} has the same key pair as this host",
+                format_list_up_to(twins, 4)
+            ),
         )
         .because("the state directory was copied, so these hosts can only be expelled together")
         .fix(format!(
@@ -144,7 +150,7 @@ fn shared_pair(own: &str, members: &[Member]) -> Option<Problem> {
     })
 }
 
-fn compromised_key(trust: &Trust) -> Option<Problem> {
+fn compromised_key_problem(trust: &Trust) -> Option<Problem> {
     trust.has_compromised_key().then(|| {
         Problem::warning("keys", "an expelled host still has a valid key")
             .because("the key rotation after `sidecar expel` was interrupted, and the agents have not completed it yet")
@@ -153,19 +159,19 @@ fn compromised_key(trust: &Trust) -> Option<Problem> {
 }
 
 /// Returns the problem of a rotation that waits for its operator.
-fn old_key(document: &KeyDocument) -> Option<Problem> {
+fn old_key_problem(document: &KeyDocument) -> Option<Problem> {
     document.has_old().then(|| {
         Problem::warning("keys", "an old key is still valid")
             .because(
                 "a key rotation was not finished, so the previous join line still admits hosts",
             )
             .fix("finish the rotation on any one host")
-            .run(FINISH)
+            .run(FINISH_COMMAND)
     })
 }
 
 /// Returns the problem to report if a key change has stalled in an intermediate state.
-fn interruption(document: &KeyDocument) -> Option<Problem> {
+fn interrupted_change_problem(document: &KeyDocument) -> Option<Problem> {
     if document.has_next() {
         let problem = Problem::warning("keys", "the new key is not in use")
             .because(
@@ -185,28 +191,28 @@ fn interruption(document: &KeyDocument) -> Option<Problem> {
                 "to return to plain text, run `sidecar join-token --open`; to \
                  finish enabling encryption, run this on one host",
             )
-            .run(FINISH)
+            .run(FINISH_COMMAND)
     })
 }
 
 /// Reports when an agent with operator-managed keys has had several keys for a long time. Never
 /// returns.
-pub async fn report_own_keys(gossip: Handle) {
-    report_count(move || gossip.keys().len(), &mut Reporter::default()).await;
+pub async fn report_manual_keys(gossip: Handle) {
+    report_key_count(move || gossip.keys().len(), &mut Reporter::default()).await;
 }
 
-async fn report_count(count: impl Fn() -> usize, reporter: &mut Reporter) {
+async fn report_key_count(count: impl Fn() -> usize, reporter: &mut Reporter) {
     let mut last_single = Instant::now();
     loop {
         if count() <= 1 {
             last_single = Instant::now();
         }
-        reporter.set((last_single.elapsed() >= MANUAL_CHANGE_TIME_MAX).then(several_keys));
+        reporter.set((last_single.elapsed() >= MANUAL_CHANGE_TIME_MAX).then(several_keys_problem));
         sleep(COUNT_INTERVAL).await;
     }
 }
 
-fn several_keys() -> Problem {
+fn several_keys_problem() -> Problem {
     Problem::warning("keys", "an old key may still be valid")
         .because("this host has accepted several gossip keys for over an hour")
         .fix("once all hosts have the same first key, remove the others from SIDECAR_GOSSIP_KEY_FILE or SIDECAR_GOSSIP_KEY")
@@ -233,7 +239,7 @@ mod tests {
         let opened = KeyStore::open(StateDirectory::default(), &token(1), settings("h1"));
         let store = Arc::new(opened.unwrap().0);
         let adopt = |document| store.update(|trust| trust.document = document);
-        tokio::spawn(report(store.clone(), LineSource::Stored));
+        tokio::spawn(report(store.clone(), JoinLineSource::Stored));
         let (moment, long) = (Duration::from_secs(1), 2 * STEP_TIME_MAX);
         assert_eq!(remedies_after(long).await, [""; 0]);
         adopt(store.document().with_next(token(2).key).unwrap());
@@ -244,7 +250,7 @@ mod tests {
         assert_eq!(remedies_after(long).await, ["finish"]);
         adopt(store.document().without_old_keys());
         assert_eq!(remedies_after(moment).await, [""; 0]);
-        adopt(store.document().protected(Protection::Mixed));
+        adopt(store.document().with_protection(Protection::Mixed));
         assert_eq!(remedies_after(moment).await, [""; 0]);
         assert_eq!(remedies_after(long).await, ["finish"]);
     }
@@ -253,12 +259,12 @@ mod tests {
     async fn several_keys_of_an_operator_are_reported_after_an_hour() {
         for (count, minutes, is_reported) in [(1, 61, false), (2, 59, false), (2, 61, true)] {
             let mut reporter = Reporter::default();
-            let reporting = report_count(|| count, &mut reporter);
+            let reporting = report_key_count(|| count, &mut reporter);
             let time = Duration::from_secs(minutes * 60);
             timeout(time, reporting).await.unwrap_err();
             assert_eq!(
                 reporter.problems(),
-                Vec::from_iter(is_reported.then(several_keys))
+                Vec::from_iter(is_reported.then(several_keys_problem))
             );
         }
     }

@@ -32,7 +32,7 @@ pub const GUEST_PREFIX: &str = "guest-";
 /// Maximum number of unexpired guests.
 pub const GUESTS_MAX: usize = 1024;
 /// How long an invitation or guest is kept after it expires, so that a rejection can say why.
-const ENDED_LIFESPAN: Duration = Duration::from_secs(3 * 24 * 3600);
+const EXPIRED_RETENTION: Duration = Duration::from_secs(3 * 24 * 3600);
 const DAY_SECONDS: u64 = 24 * 3600;
 
 /// Identifier of a gossip key, an invitation or an expulsion. It reveals no secret.
@@ -65,7 +65,7 @@ pub struct Enrolment {
 
 /// Records which host did something, and when.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Act {
+pub struct HostAction {
     /// When it happened.
     pub at: Timestamp,
     /// Name of the host.
@@ -79,13 +79,13 @@ pub struct Act {
 pub struct Invitation {
     /// Who created the invitation, and when. Only the inviter admits hosts, so two agents cannot
     /// spend the same use.
-    pub made: Act,
+    pub made: HostAction,
     /// Expiry time, by the inviter's clock.
     pub until: Timestamp,
     /// Number of hosts that it admits.
     pub uses: u32,
     /// The hosts that it has admitted.
-    pub admitted: BTreeSet<Act>,
+    pub admitted: BTreeSet<HostAction>,
     /// Whether an expulsion has cancelled the invitation, because the expelled host may have had
     /// its join line.
     pub is_cancelled: bool,
@@ -95,7 +95,7 @@ pub struct Invitation {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expulsion {
     /// Who ran the `expel` command, and when.
-    pub made: Act,
+    pub made: HostAction,
     /// Name of the expelled host.
     pub host: String,
     /// Fingerprints of the expelled host: one per installation under that name. Empty if it never
@@ -110,13 +110,13 @@ pub struct Expulsion {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Guest {
     /// Who invited the guest, and when.
-    pub made: Act,
+    pub made: HostAction,
     /// Name of the guest. Several guest invitations may share a name.
     pub name: String,
     /// The guest's access rights.
     pub access: GuestAccess,
     /// The expulsion, of the guest or of its inviter, that revoked the guest.
-    pub ended: Option<Act>,
+    pub ended: Option<HostAction>,
 }
 
 impl Guest {
@@ -161,7 +161,7 @@ impl Invitation {
 /// For each side of a merge, whether it knew all of the other's expulsions, so that its host list
 /// can be trusted.
 #[derive(Clone, Copy)]
-struct Vetted {
+struct TrustedSides {
     ours: bool,
     theirs: bool,
 }
@@ -174,7 +174,7 @@ impl Roster {
     }
 
     /// Returns the keys of all expelled hosts.
-    pub fn expelled(&self) -> BTreeSet<Fingerprint> {
+    pub fn expelled_fingerprints(&self) -> BTreeSet<Fingerprint> {
         let all = self.expulsions.values();
         all.flat_map(|expulsion| expulsion.fingerprints.iter().copied())
             .collect()
@@ -203,7 +203,7 @@ impl Roster {
     }
 
     /// Returns the invitations, expulsions and guests, without the host list.
-    pub(crate) fn decisions(&self) -> Self {
+    pub(crate) fn without_hosts(&self) -> Self {
         Self {
             hosts: BTreeMap::new(),
             invitations: self.invitations.clone(),
@@ -213,7 +213,7 @@ impl Roster {
     }
 
     /// Whether two rosters differ at most in their hosts, which are learned again after a restart.
-    pub(crate) fn has_same_decisions(&self, other: &Self) -> bool {
+    pub(crate) fn eq_ignoring_hosts(&self, other: &Self) -> bool {
         self.invitations == other.invitations
             && self.expulsions == other.expulsions
             && self.guests == other.guests
@@ -244,16 +244,16 @@ impl Roster {
 
     /// Removes invitations and guests that expired long ago, and the oldest ones if there are too
     /// many.
-    pub(crate) fn forget_old(&mut self, now: Timestamp) {
+    pub(crate) fn prune_expired(&mut self, now: Timestamp) {
         // Keep a revoked guest until it expires, or a host that was offline would restore it.
         let lifespan = match self.guests.len() > GUESTS_MAX {
             true => Duration::ZERO,
-            false => ENDED_LIFESPAN,
+            false => EXPIRED_RETENTION,
         };
         self.guests
             .retain(|_, guest| now < guest.access.until.plus(lifespan));
         let invitations = &mut self.invitations;
-        invitations.retain(|_, invitation| now < invitation.until.plus(ENDED_LIFESPAN));
+        invitations.retain(|_, invitation| now < invitation.until.plus(EXPIRED_RETENTION));
         while invitations.len() > INVITATIONS_MAX {
             let by_need = |(_, invitation): &(&Id, &Invitation)| {
                 (
@@ -270,7 +270,7 @@ impl Roster {
     /// Adds the content of another roster.
     pub(crate) fn merge(&mut self, theirs: Self) {
         // Compute this before merging the expulsions, which hides which side had missed one.
-        let vetted = Vetted {
+        let vetted = TrustedSides {
             ours: self.knows_expulsions_of(&theirs),
             theirs: theirs.knows_expulsions_of(self),
         };
@@ -314,14 +314,14 @@ impl Roster {
     }
 
     /// Merges the host lists, dropping hosts that may be an expelled machine with a new key pair.
-    fn merge_hosts(&mut self, theirs: BTreeMap<Fingerprint, Enrolment>, vetted: Vetted) {
+    fn merge_hosts(&mut self, theirs: BTreeMap<Fingerprint, Enrolment>, vetted: TrustedSides) {
         // A side that missed an expulsion kept enrolling anyone with the old key. So a host that
         // only that side knows needs an invitation to vouch for it. A legitimate host without one
         // is enrolled again when it shows a newer key.
-        let invited = self.safely_invited();
+        let invited = self.validly_invited_hosts();
         self.hosts
             .retain(|host, _| vetted.ours || theirs.contains_key(host) || invited.contains(host));
-        let expelled = self.expelled();
+        let expelled = self.expelled_fingerprints();
         for (host, entry) in theirs {
             match self.hosts.get_mut(&host) {
                 // Keep the later day, since the least recently seen hosts are evicted first.
@@ -341,10 +341,10 @@ impl Roster {
     /// Removes the expelled hosts, cancels the invitations that they created or used, and revokes
     /// their guests.
     pub(crate) fn apply_expulsions(&mut self) {
-        let expelled = self.expelled();
+        let expelled = self.expelled_fingerprints();
         self.hosts.retain(|host, _| !expelled.contains(host));
         for invitation in self.invitations.values_mut() {
-            let is_expelled = |act: &Act| expelled.contains(&act.fingerprint);
+            let is_expelled = |act: &HostAction| expelled.contains(&act.fingerprint);
             let is_exposed =
                 is_expelled(&invitation.made) || invitation.admitted.iter().any(is_expelled);
             invitation.is_cancelled |= is_exposed;
@@ -359,7 +359,7 @@ impl Roster {
     }
 
     /// Returns the hosts that were admitted by an invitation which no expulsion has cancelled.
-    fn safely_invited(&self) -> BTreeSet<Fingerprint> {
+    fn validly_invited_hosts(&self) -> BTreeSet<Fingerprint> {
         let valid = self.invitations.values();
         let valid = valid.filter(|invitation| !invitation.is_cancelled);
         let admitted = valid.flat_map(|invitation| &invitation.admitted);

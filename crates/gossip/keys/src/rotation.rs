@@ -21,9 +21,9 @@ use memberlist::{JoinErrorKind, Key, Member};
 use sys::{task::blocking, text::suggest};
 
 use crate::{
-    exchange::{ExchangeError, Extent, Outcome},
+    exchange::{ExchangeError, ExchangeOutcome, SyncScope},
     key_document::{KeyDocument, Protection},
-    store::{Exclusion, KeyStore},
+    store::{KeyStore, NotMemberError},
     trust::Trust,
 };
 
@@ -31,7 +31,7 @@ use crate::{
 /// flight arrive.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// Time that a change waits for gossip to declare a silent member dead. In a small cluster that takes about 4 s.
-const VERDICT_TIMEOUT: Duration = Duration::from_secs(15);
+const FAILURE_DETECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of distribution rounds for one change. Without concurrent changes, four are
 /// enough.
 const ROUNDS_MAX: usize = 16;
@@ -59,16 +59,16 @@ impl KeyChange {
             Self::Rotate => document.has_next().then(|| document.with_next_in_use()),
             Self::Finish if document.has_next() => return Err(ChangeError::Unused),
             Self::Finish if protection == Protection::Open => {
-                Some(document.protected(Protection::Mixed))
+                Some(document.with_protection(Protection::Mixed))
             }
             Self::Finish => document.is_changing().then(|| {
                 let document = document.without_old_keys();
-                document.protected(Protection::Private)
+                document.with_protection(Protection::Private)
             }),
             Self::Expel => trust.next_without_expelled(new_key()?),
             Self::Open => match protection {
-                Protection::Private => Some(document.protected(Protection::Mixed)),
-                Protection::Mixed => Some(document.protected(Protection::Open)),
+                Protection::Private => Some(document.with_protection(Protection::Mixed)),
+                Protection::Mixed => Some(document.with_protection(Protection::Open)),
                 Protection::Open => None,
             },
         };
@@ -88,7 +88,7 @@ pub enum KeyProblem {
     /// The host shares no gossip key with this one.
     NoKey,
     /// The host's keys are operator-managed, and need a manual change.
-    Own(OwnKeysProblem),
+    Own(ManualKeysProblem),
     /// The host cannot save the new keys, and would lose them on restart.
     NotStored,
     /// The coordinating agent cannot save the new keys, and would lose them on restart.
@@ -101,7 +101,7 @@ pub enum KeyProblem {
 
 /// The manual change that a host with operator-managed keys still needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OwnKeysProblem {
+pub enum ManualKeysProblem {
     /// The host lacks the next key.
     LacksNext,
     /// The host encrypts with an old key.
@@ -112,7 +112,7 @@ pub enum OwnKeysProblem {
     IsPrivate,
 }
 
-impl fmt::Display for OwnKeysProblem {
+impl fmt::Display for ManualKeysProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("manages its keys itself: ")?;
         f.write_str(match self {
@@ -170,7 +170,7 @@ impl KeyProblem {
     fn blocks(&self, change: KeyChange) -> bool {
         let loses_contact_now = !matches!(
             self,
-            Self::Away | Self::NotStored | Self::Own(OwnKeysProblem::EncryptsWithOld)
+            Self::Away | Self::NotStored | Self::Own(ManualKeysProblem::EncryptsWithOld)
         );
         match change {
             // Finishing retires the old keys, which cuts off every host that still depends on them.
@@ -212,7 +212,7 @@ pub enum ChangeError {
     Unfinished,
     /// This host does not have the keys of the cluster.
     #[error(transparent)]
-    NoMember(#[from] Exclusion),
+    NoMember(#[from] NotMemberError),
     /// There is no change to finish.
     #[error("there is no key change to finish")]
     Finished,
@@ -273,7 +273,7 @@ pub async fn change(
         }
         match next {
             Some(next) if !run.has_blocker(&report.problems) => run.replace(document, next).await,
-            Some(_) if run.await_deaths(&report.problems).await => {}
+            Some(_) if run.wait_for_failure_detection(&report.problems).await => {}
             _ => return Ok(report),
         }
     }
@@ -302,7 +302,7 @@ impl ChangeRun<'_> {
         let Some(name) = self.without.iter().find(|name| !known.contains(name)) else {
             return Ok(());
         };
-        let nearest = suggest::nearest(name, &known).unwrap_or(&self.store.own().name);
+        let nearest = suggest::nearest(name, &known).unwrap_or(&self.store.identity().name);
         Err(ChangeError::UnknownHost {
             name: name.clone(),
             nearest: nearest.to_owned(),
@@ -360,7 +360,7 @@ impl ChangeRun<'_> {
     /// Waits for gossip to declare the unresponsive members dead, if that would unblock the change.
     /// Returns whether the change is unblocked. An unreachable host stays a member for a few
     /// seconds, and the result must not depend on that timing.
-    async fn await_deaths(&self, problems: &KeyProblems) -> bool {
+    async fn wait_for_failure_detection(&self, problems: &KeyProblems) -> bool {
         let goes_on_with = |members: &[Member]| {
             let mut problems = problems.clone();
             for (name, problem) in &mut problems {
@@ -377,7 +377,7 @@ impl ChangeRun<'_> {
         let mut members_rx = gossip.members_changed();
         let deaths = members_rx.wait_for(|members| goes_on_with(members));
         matches!(
-            tokio::time::timeout(VERDICT_TIMEOUT, deaths).await,
+            tokio::time::timeout(FAILURE_DETECTION_TIMEOUT, deaths).await,
             Ok(Ok(_))
         )
     }
@@ -391,11 +391,11 @@ impl ChangeRun<'_> {
             members.retain(|member| !self.without.contains(&member.name));
         }
         let mut report = ChangeReport::default();
-        let mut away = store.absent().await;
-        let outcomes = store.exchange_with_all(members, Extent::News).await;
-        let mut supplied = store.supplied();
+        let mut away = store.absent_members().await;
+        let outcomes = store.exchange_with_all(members, SyncScope::Updates).await;
+        let mut supplied = store.synced_followers();
         for (_, outcome) in &outcomes {
-            if let Ok(Outcome::Shared(holding)) = outcome {
+            if let Ok(ExchangeOutcome::Shared(holding)) = outcome {
                 supplied.extend(holding.supplied.iter().cloned());
             }
         }
@@ -403,13 +403,13 @@ impl ChangeRun<'_> {
             let problem = match outcome {
                 Ok(outcome) => self.problem_of_outcome(outcome, document, &mut away),
                 Err(_) if supplied.contains(&member.name) => None,
-                Err(error) => Some(problem_of(&member, error)),
+                Err(error) => Some(problem_of_error(&member, error)),
             };
             report.add(member.name, problem);
         }
         let saving = store.clone();
         let survives_restart = blocking(move || saving.survives_restart()).await;
-        let own = store.own().name.clone();
+        let own = store.identity().name.clone();
         // A host that another member reports as offline does not count as such if it is a member
         // here, or has fetched the key.
         for name in away
@@ -429,26 +429,26 @@ impl ChangeRun<'_> {
     /// offline to `away`.
     fn problem_of_outcome(
         &self,
-        outcome: Outcome,
+        outcome: ExchangeOutcome,
         document: &KeyDocument,
         away: &mut BTreeSet<String>,
     ) -> Option<KeyProblem> {
         let own = match outcome {
-            Outcome::OwnKeys(own) => own,
-            Outcome::Shared(holding) => {
+            ExchangeOutcome::OwnKeys(own) => own,
+            ExchangeOutcome::Shared(holding) => {
                 away.extend(holding.absent);
                 return (!holding.survives_restart).then_some(KeyProblem::NotStored);
             }
         };
         let is_private = own.verify_incoming || own.verify_outgoing;
         let problem = match self.change {
-            _ if !own.has_next => OwnKeysProblem::LacksNext,
-            KeyChange::Open if is_private => OwnKeysProblem::IsPrivate,
+            _ if !own.has_next => ManualKeysProblem::LacksNext,
+            KeyChange::Open if is_private => ManualKeysProblem::IsPrivate,
             KeyChange::Open => return None,
             // The host may already use the next key as its primary key.
             _ if document.has_next() => return None,
-            _ if !own.encrypts_with_key => OwnKeysProblem::EncryptsWithOld,
-            KeyChange::Finish if !own.verify_outgoing => OwnKeysProblem::SendsPlainText,
+            _ if !own.encrypts_with_key => ManualKeysProblem::EncryptsWithOld,
+            KeyChange::Finish if !own.verify_outgoing => ManualKeysProblem::SendsPlainText,
             _ => return None,
         };
         Some(KeyProblem::Own(problem))
@@ -464,7 +464,7 @@ impl ChangeReport {
     }
 }
 
-fn problem_of(member: &Member, error: ExchangeError) -> KeyProblem {
+fn problem_of_error(member: &Member, error: ExchangeError) -> KeyProblem {
     match (member_meta::kind(&member.meta), error) {
         (Kind::Ours, ExchangeError::Compat(error)) if error.kind == JoinErrorKind::Unsupported => {
             KeyProblem::Older

@@ -34,7 +34,7 @@ const CHECKSUM_BYTES: usize = 4;
 /// Minimum length after the prefix for a word to count as a token. Complete tokens are longer.
 const CHARS_MIN: usize = 24;
 /// Maximum number of lines of a wrapped token.
-const PIECES_MAX: usize = 64;
+const WRAPPED_LINES_MAX: usize = 64;
 
 /// Content of a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,14 +76,14 @@ impl fmt::Debug for Secret {
 
 /// An invitation, as the invited host reads it from its join line.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Invited {
+pub struct InvitationCredentials {
     /// The secret that admits the host.
     pub secret: Secret,
     /// Fingerprint of the inviter, the only host that may learn the secret.
     pub inviter: Fingerprint,
 }
 
-impl Invited {
+impl InvitationCredentials {
     /// Returns the value for [`JoinToken::key`].
     pub fn as_key(&self) -> Key {
         let bytes = Zeroizing::new([self.secret.0, self.inviter.0].concat());
@@ -112,7 +112,7 @@ pub enum TokenError {
 }
 
 /// Returns whether `text` contains a token, even a damaged one.
-pub fn is_in(text: &str) -> bool {
+pub fn contains_token(text: &str) -> bool {
     let is_part = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
     let mut rests = text.split(PREFIX).skip(1);
     rests.any(|rest| {
@@ -133,7 +133,10 @@ pub fn find(text: &str) -> Result<Zeroizing<String>, TokenError> {
     // Allocate once: reallocation would leave copies of the secret in memory.
     let mut token = Zeroizing::new(String::with_capacity(text.len()));
     token.push_str(PREFIX);
-    for piece in pieces.filter(|piece| !piece.is_empty()).take(PIECES_MAX) {
+    for piece in pieces
+        .filter(|piece| !piece.is_empty())
+        .take(WRAPPED_LINES_MAX)
+    {
         token.push_str(piece);
         if JoinToken::parse(&token) != Err(TokenError::Checksum) {
             return Ok(token);
@@ -144,9 +147,9 @@ pub fn find(text: &str) -> Result<Zeroizing<String>, TokenError> {
 
 impl JoinToken {
     /// Returns the invitation, if this token is one.
-    pub fn invited(&self) -> Option<Invited> {
+    pub fn invitation_credentials(&self) -> Option<InvitationCredentials> {
         let (secret, inviter) = self.key.secret_bytes().split_first_chunk()?;
-        let invited = Invited {
+        let invited = InvitationCredentials {
             secret: Secret(*secret),
             inviter: Fingerprint(inviter.try_into().ok()?),
         };
@@ -211,8 +214,8 @@ impl JoinToken {
 
     fn decode(content: &[u8]) -> Option<Self> {
         let (flags, rest) = content.split_first()?;
-        let (key, rest) = read_part(rest)?;
-        let (cluster_name, seeds) = read_part(rest)?;
+        let (key, rest) = read_length_prefixed(rest)?;
+        let (cluster_name, seeds) = read_length_prefixed(rest)?;
         let seeds = std::str::from_utf8(seeds).ok()?;
         let is_invitation = seeds.starts_with(',');
         let seeds = seeds.split(',').filter(|seed| !seed.is_empty());
@@ -229,7 +232,7 @@ impl JoinToken {
 }
 
 /// Splits off a length-prefixed field. Returns the field and the remaining bytes.
-fn read_part(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+fn read_length_prefixed(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_first()?;
     rest.split_at_checked(usize::from(*length))
 }
@@ -302,8 +305,8 @@ mod tests {
         ))
     }
 
-    fn invitation() -> (Invited, JoinToken) {
-        let invited = Invited {
+    fn invitation() -> (InvitationCredentials, JoinToken) {
+        let invited = InvitationCredentials {
             secret: Secret([1; 16]),
             inviter: Fingerprint([2; 16]),
         };
@@ -321,8 +324,8 @@ mod tests {
         let content = [&[0, 32][..], &[1; 16], &[2; 16], b"\x07default,10.0.0.1"].concat();
         assert_eq!(JoinToken::decode(&content).as_ref(), Some(&invitation));
         let parsed = JoinToken::parse(&invitation.encode()).unwrap();
-        assert_eq!(parsed.invited(), Some(invited));
-        assert_eq!(token(&["10.0.0.1"]).invited(), None);
+        assert_eq!(parsed.invitation_credentials(), Some(invited));
+        assert_eq!(token(&["10.0.0.1"]).invitation_credentials(), None);
     }
 
     #[test]

@@ -19,12 +19,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     key_document::KeyDocument,
-    roster::{Act, Expulsion, Guest, Id, InvitationState, Roster},
+    roster::{Expulsion, Guest, HostAction, Id, InvitationState, Roster},
 };
 
 /// How long an invitation admits the same host again. Without this limit, the host could bypass the
 /// retirement of a key.
-const REPEAT_WITHIN: Duration = Duration::from_secs(120);
+const READMIT_WINDOW: Duration = Duration::from_secs(120);
 
 /// The access-control state that all agents of a cluster share.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,10 +49,10 @@ pub struct Peer {
 /// Reason why a host is not trusted. The text is meant for the operator of that host.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Refusal {
+pub enum Rejection {
     /// The host was expelled by this command.
-    #[error("{} expelled this host at {}", .0.host, to_seconds(.0.at))]
-    Expelled(Act),
+    #[error("{} expelled this host at {}", .0.host, truncate_to_seconds(.0.at))]
+    Expelled(HostAction),
     /// The host has no gossip key that admits it.
     #[error("the hosts have no common gossip key")]
     NoKey,
@@ -60,10 +60,10 @@ pub enum Refusal {
     #[error("the hosts differ in SIDECAR_CLUSTER_NAME or SIDECAR_GOSSIP_LABEL")]
     OtherCluster,
     /// The invitation was used up by the named hosts.
-    #[error("the invitation is used up: it has admitted {}", sys::text::at_most(.0, 4))]
+    #[error("the invitation is used up: it has admitted {}", sys::text::format_list_up_to(.0, 4))]
     UsedUp(Vec<String>),
     /// The invitation expired at this time.
-    #[error("the invitation expired at {}", to_seconds(*.0))]
+    #[error("the invitation expired at {}", truncate_to_seconds(*.0))]
     Expired(Timestamp),
     /// The invitation was cancelled by a later expulsion.
     #[error("the invitation was cancelled when a host was expelled")]
@@ -79,8 +79,8 @@ pub enum Refusal {
     #[error("that host is joining another cluster at this moment")]
     Moving,
     /// The guest or its inviter was expelled by this command.
-    #[error("{} revoked the invitation in SIDECAR_JOIN at {}", .0.host, to_seconds(.0.at))]
-    GuestExpelled(Act),
+    #[error("{} revoked the invitation in SIDECAR_JOIN at {}", .0.host, truncate_to_seconds(.0.at))]
+    GuestExpelled(HostAction),
     /// The server knows no guest with the client's key.
     #[error("it does not know the invitation in SIDECAR_JOIN")]
     UnknownGuest,
@@ -90,7 +90,7 @@ pub enum Refusal {
 }
 
 /// Truncates a timestamp to whole seconds.
-pub fn to_seconds(time: Timestamp) -> Timestamp {
+pub fn truncate_to_seconds(time: Timestamp) -> Timestamp {
     Timestamp::from_unix_nanos(time.as_unix_nanos() / 1_000_000_000 * 1_000_000_000)
 }
 
@@ -100,7 +100,7 @@ fn id_of(key: &Key) -> Id {
 
 impl Peer {
     /// Whether the peer has shown a pass for this gossip key.
-    pub(crate) fn has(&self, key: &Key) -> bool {
+    pub(crate) fn has_key(&self, key: &Key) -> bool {
         has_pass(
             self.fingerprint,
             &self.passes,
@@ -131,43 +131,47 @@ impl Trust {
         self.document.keys().any(|key| self.is_compromised(key))
     }
 
-    fn refuse_expelled(&self, host: Fingerprint) -> Result<(), Refusal> {
+    fn reject_expelled(&self, host: Fingerprint) -> Result<(), Rejection> {
         match self.roster.expulsion_of(host) {
-            Some(expulsion) => Err(Refusal::Expelled(expulsion.made.clone())),
+            Some(expulsion) => Err(Rejection::Expelled(expulsion.made.clone())),
             None => Ok(()),
         }
     }
 
     /// Decides whether a host may have the keys.
-    pub(crate) fn judge(&self, peer: &Peer) -> Result<(), Refusal> {
-        self.refuse_expelled(peer.fingerprint)?;
+    pub(crate) fn authorize(&self, peer: &Peer) -> Result<(), Rejection> {
+        self.reject_expelled(peer.fingerprint)?;
         let is_enrolled = self.roster.hosts.contains_key(&peer.fingerprint);
         let newest_first = self.document.retired().iter().rev();
         let owed = newest_first.take_while(|key| self.is_compromised(key));
         let mut keys = self.document.keys().chain(owed);
         let is_trusted =
-            keys.any(|key| (is_enrolled || !self.is_compromised(key)) && peer.has(key));
-        is_trusted.then_some(()).ok_or(Refusal::NoKey)
+            keys.any(|key| (is_enrolled || !self.is_compromised(key)) && peer.has_key(key));
+        is_trusted.then_some(()).ok_or(Rejection::NoKey)
     }
 
     /// Decides whether a machine may use services as a guest.
-    pub(crate) fn judge_guest(
+    pub(crate) fn authorize_guest(
         &self,
         fingerprint: Fingerprint,
         now: Timestamp,
-    ) -> Result<&Guest, Refusal> {
+    ) -> Result<&Guest, Rejection> {
         let guest = self.roster.guests.get(&fingerprint);
-        let guest = guest.ok_or(Refusal::UnknownGuest)?;
+        let guest = guest.ok_or(Rejection::UnknownGuest)?;
         match &guest.ended {
             _ if guest.is_valid(now) => Ok(guest),
-            Some(command) => Err(Refusal::GuestExpelled(command.clone())),
-            None => Err(Refusal::Expired(guest.access.until)),
+            Some(command) => Err(Rejection::GuestExpelled(command.clone())),
+            None => Err(Rejection::Expired(guest.access.until)),
         }
     }
 
     /// Enrols a host, if it is trusted.
-    pub(crate) fn greet(&mut self, peer: &Peer, now: Timestamp) -> Result<(), Refusal> {
-        self.judge(peer)?;
+    pub(crate) fn enrol_if_trusted(
+        &mut self,
+        peer: &Peer,
+        now: Timestamp,
+    ) -> Result<(), Rejection> {
+        self.authorize(peer)?;
         self.roster.enrol(peer.fingerprint, &peer.name, now);
         Ok(())
     }
@@ -181,19 +185,20 @@ impl Trust {
         secret: &[u8],
         peer: &mut Peer,
         now: Timestamp,
-    ) -> Result<(), Refusal> {
-        self.refuse_expelled(peer.fingerprint)?;
+    ) -> Result<(), Rejection> {
+        self.reject_expelled(peer.fingerprint)?;
         let invitation = self.roster.invitations.get_mut(&fingerprint_of(secret));
         let invitation = invitation.filter(|invitation| invitation.made.fingerprint == own);
-        let invitation = invitation.ok_or(Refusal::Forgotten)?;
-        let is_recent =
-            |act: &Act| act.fingerprint == peer.fingerprint && now < act.at.plus(REPEAT_WITHIN);
+        let invitation = invitation.ok_or(Rejection::Forgotten)?;
+        let is_recent = |act: &HostAction| {
+            act.fingerprint == peer.fingerprint && now < act.at.plus(READMIT_WINDOW)
+        };
         let is_repeated = invitation.admitted.iter().any(is_recent)
             && self.roster.hosts.contains_key(&peer.fingerprint);
         match invitation.state(now) {
             _ if is_repeated && now < invitation.until => {}
             InvitationState::Open => {
-                invitation.admitted.insert(Act {
+                invitation.admitted.insert(HostAction {
                     at: now,
                     host: peer.name.clone(),
                     fingerprint: peer.fingerprint,
@@ -201,10 +206,10 @@ impl Trust {
             }
             InvitationState::UsedUp => {
                 let names = invitation.admitted.iter().map(|act| act.host.clone());
-                return Err(Refusal::UsedUp(names.collect()));
+                return Err(Rejection::UsedUp(names.collect()));
             }
-            InvitationState::Expired => return Err(Refusal::Expired(invitation.until)),
-            InvitationState::Cancelled => return Err(Refusal::Cancelled),
+            InvitationState::Expired => return Err(Rejection::Expired(invitation.until)),
+            InvitationState::Cancelled => return Err(Rejection::Cancelled),
         }
         self.roster.enrol(peer.fingerprint, &peer.name, now);
         peer.passes = self.passes(peer.fingerprint);
@@ -213,7 +218,7 @@ impl Trust {
 
     /// Adopts the keys and roster received for an invitation, unless they are outdated because the
     /// inviter has missed a change. Returns whether they were adopted.
-    pub(crate) fn accept(&mut self, granted: Self) -> bool {
+    pub(crate) fn adopt_granted(&mut self, granted: Self) -> bool {
         let is_new = !self.document.knows(granted.document.primary());
         if is_new {
             *self = granted;
@@ -222,15 +227,15 @@ impl Trust {
     }
 
     /// Merges a peer's keys and roster into ours, if the peer is trusted.
-    pub(crate) fn learn(
+    pub(crate) fn merge_from_peer(
         &mut self,
         peer: &Peer,
         theirs: Self,
         now: Timestamp,
-    ) -> Result<(), Refusal> {
-        self.judge(peer)?;
+    ) -> Result<(), Rejection> {
+        self.authorize(peer)?;
         self.merge(theirs);
-        self.roster.forget_old(now);
+        self.roster.prune_expired(now);
         Ok(())
     }
 
@@ -269,7 +274,7 @@ impl Trust {
     pub(crate) fn expel(
         &mut self,
         id: Id,
-        made: Act,
+        made: HostAction,
         host: &str,
         fingerprints: BTreeSet<Fingerprint>,
     ) {
@@ -287,7 +292,7 @@ impl Trust {
     }
 
     /// Records this host's own expulsion, as reported by a member.
-    pub(crate) fn note_own_expulsion(&mut self, own: Fingerprint, name: &str, made: Act) {
+    pub(crate) fn record_own_expulsion(&mut self, own: Fingerprint, name: &str, made: HostAction) {
         let expulsion = Expulsion {
             made,
             host: name.to_owned(),

@@ -4,8 +4,8 @@
 //!
 //! ```text
 //! cargo bench -p memberlist --bench simulation -- [losses|lifeguard|detection|power|small|pace]
-//!     [--minutes N]   wall time for `losses`, default 3
-//!     [--hours N]     instead: virtual time for `losses` and `pace`
+//!     [--minutes N]   wall time for `measure_false_deaths`, default 3
+//!     [--hours N]     instead: virtual time for `measure_false_deaths` and `pace`
 //!     [--hosts N]     one size for `pace`, instead of 10 to 10,000
 //! ```
 #![allow(clippy::print_stdout, reason = "a bench prints its numbers")]
@@ -33,22 +33,22 @@ fn main() {
         arguments.get(at + 1)?.parse::<f64>().ok()
     };
     if wanted("pace") {
-        pace(number("--hours"), number("--hosts"));
+        measure_speed(number("--hours"), number("--hosts"));
     }
     if wanted("detection") {
-        detection();
+        measure_detection();
     }
     if wanted("power") {
-        power();
+        measure_power_cuts();
     }
     if wanted("small") {
-        small();
+        measure_small_clusters();
     }
     if wanted("lifeguard") {
         lifeguard();
     }
     if wanted("losses") {
-        losses(number("--minutes").unwrap_or(3.0), number("--hours"));
+        measure_false_deaths(number("--minutes").unwrap_or(3.0), number("--hours"));
     }
 }
 
@@ -89,12 +89,12 @@ fn cluster(seed: u64, hosts: usize, change: impl Fn(&mut Config)) -> Network {
 }
 
 /// Measures virtual seconds per second of processor time, for a quiet cluster that is complete from the start.
-fn pace(hours: Option<f64>, hosts: Option<f64>) {
+fn measure_speed(hours: Option<f64>, hosts: Option<f64>) {
     println!("# pace of the simulator; no invariant looks on");
     let sizes = hosts.map_or_else(|| vec![10, 100, 1000, 10_000], |hosts| vec![hosts as usize]);
     for hosts in sizes {
         let begin = Instant::now();
-        let mut network = acquainted(1, hosts);
+        let mut network = prefilled_cluster(1, hosts);
         let formed = begin.elapsed();
         let begin = Instant::now();
         let before = processor_time(begin);
@@ -119,7 +119,7 @@ fn pace(hours: Option<f64>, hosts: Option<f64>) {
 }
 
 /// Creates a cluster that is complete from the start and exchanges states without encoding them.
-fn acquainted(seed: u64, hosts: usize) -> Network {
+fn prefilled_cluster(seed: u64, hosts: usize) -> Network {
     let mut network = Network::new(seed, Instant::now());
     network.set_recording(false);
     network.set_measuring(true);
@@ -130,7 +130,7 @@ fn acquainted(seed: u64, hosts: usize) -> Network {
             println!("settings: {error}");
         }
     }
-    network.acquaint();
+    network.prefill_tables();
     network
 }
 
@@ -150,9 +150,9 @@ fn peak_memory() -> String {
 }
 
 /// Counts the live hosts that are declared dead among 1,000 hosts with 1 % datagram loss.
-fn losses(minutes: f64, hours: Option<f64>) {
+fn measure_false_deaths(minutes: f64, hours: Option<f64>) {
     const HOSTS: usize = 1000;
-    let mut network = acquainted(2, HOSTS);
+    let mut network = prefilled_cluster(2, HOSTS);
     network.set_faults(Faults {
         loss: 0.01,
         ..Faults::default()
@@ -251,7 +251,7 @@ fn stress(stall: u64, hosts: usize, change: impl Fn(&mut Config)) -> (usize, usi
 
 /// Measures the time from a crash to the first suspicion, to the first death, and until all hosts consider the
 /// host dead.
-fn detection() {
+fn measure_detection() {
     println!("# detection of a crash, seconds after it (mean over runs)");
     println!("hosts  runs  suspected  theory  dead first  theory  dead everywhere");
     for (hosts, runs) in [(10, 40), (100, 20), (1000, 10)] {
@@ -285,7 +285,7 @@ fn detection() {
                 sums.iter_mut()
                     .zip([&doubted as &dyn Fn(&Network) -> bool, &first, &everywhere])
             {
-                network.run_while_waiting(5 * MINUTE, done);
+                network.wait_until(5 * MINUTE, done);
                 *sum += (network.elapsed() - begin).as_secs_f64();
             }
         }
@@ -305,20 +305,20 @@ fn detection() {
 }
 
 /// Measures the time until all others consider a host dead, after a power cut and after its agent was killed.
-fn power() {
+fn measure_power_cuts() {
     const RUNS: u64 = 100;
     println!("# seconds until a host is dead everywhere, {RUNS} runs each");
     println!("hosts   power cut: mean  longest    agent killed: shortest  mean");
     for hosts in [2, 3, 4, 5, 10, 30] {
         let times = |gone: fn(&mut Network, HostId)| {
             let times = (0..RUNS).map(|run| {
-                let mut network = acquainted(run, hosts);
+                let mut network = prefilled_cluster(run, hosts);
                 network.run_for(10 * SECOND);
                 let victim = run as usize % hosts;
                 gone(&mut network, victim);
                 let name = name(victim);
                 let begin = network.elapsed();
-                network.run_while_waiting(5 * MINUTE, |network| {
+                network.wait_until(5 * MINUTE, |network| {
                     network.running().all(|(_, node)| {
                         let state = node.member(&name).map(|member| member.state);
                         state.is_none_or(|state| state == NodeState::Dead)
@@ -344,7 +344,7 @@ fn power() {
 
 /// Counts the runs in which a live host of a small cluster is declared dead, and measures how long the cluster then
 /// stays incomplete after the end of the fault.
-fn small() {
+fn measure_small_clusters() {
     const RUNS: u64 = 100;
     const SIZES: [usize; 5] = [2, 3, 4, 5, 10];
     println!(
@@ -354,7 +354,7 @@ fn small() {
         let cells = SIZES.map(|hosts| {
             let (mut runs, mut longest) = (0, Duration::ZERO);
             for run in 0..RUNS {
-                let mut network = acquainted(run, hosts);
+                let mut network = prefilled_cluster(run, hosts);
                 network.run_for(10 * SECOND);
                 fault(&mut network);
                 network.set_faults(Faults::default());

@@ -18,12 +18,12 @@ pub mod wire;
 
 #[cfg(feature = "driver")]
 pub use driver::{
-    APP_CONNECTION_MARK, AppConnection, Delegate, Entrances, Handle, JoinError, JoinErrorKind,
-    JoinOutcome, KeysInUse, SharedPort, StartError, Stats, Turn, start, start_sharing,
+    APP_CONNECTION_MARK, AppChannels, AppConnection, ConnectionPermit, Delegate, Handle, JoinError,
+    JoinErrorKind, JoinOutcome, KeysInUse, SharedPort, StartError, Stats, start, start_sharing,
 };
 pub use node::{
-    CLUSTER_NAME_BYTES_MAX, ClusterId, Config, Event, Lost, Member, Membership, MembershipCodec,
-    Priority, STREAM_USER_BYTES_MAX, Subnet, UdpClosed,
+    CLUSTER_NAME_BYTES_MAX, ClusterId, Config, Event, LostMember, Member, Membership,
+    MembershipCodec, Priority, STREAM_USER_BYTES_MAX, Subnet, TcpOnlyMember,
 };
 pub use wire::message::{NodeState, Versions};
 pub use wire::{Key, Keyring, KeyringError};

@@ -23,13 +23,13 @@ fn hosts(seed: u64, count: usize) -> Network {
 /// Creates `count` hosts that know each other.
 fn cluster(seed: u64, count: usize) -> Network {
     let mut network = hosts(seed, count);
-    network.acquaint();
+    network.prefill_tables();
     network
 }
 
 #[track_caller]
 fn assert_within(network: &mut Network, bound: Duration, done: impl FnMut(&Network) -> bool) {
-    let took = network.run_while_waiting(bound, done);
+    let took = network.wait_until(bound, done);
     assert!(took.is_some(), "not within {bound:?}: {network:?}");
 }
 
@@ -90,7 +90,7 @@ fn ten_percent_loss_causes_no_false_death() {
 fn broadcast_reaches_all_hosts_within_a_few_rounds() {
     for seed in 0..5 {
         let mut network = cluster(seed, 50);
-        network.with(17, |node, _| {
+        network.with_node(17, |node, _| {
             node.broadcast(None, "hello".into());
         });
         let all_have =
@@ -104,7 +104,7 @@ fn broadcast_reaches_all_hosts_within_a_few_rounds() {
             for id in 0..50 {
                 if received(&network, id, b"hello") && relayed.insert(id) {
                     let hello = Bytes::from_static(b"hello");
-                    network.with(id, |node, _| {
+                    network.with_node(id, |node, _| {
                         node.broadcast(Some("hello".to_owned()), hello);
                     });
                 }
@@ -118,7 +118,7 @@ fn broadcast_reaches_all_hosts_within_a_few_rounds() {
 #[test]
 fn eager_broadcast_does_not_wait_for_the_round() {
     let mut network = cluster(2, 4);
-    network.with(0, |node, _| {
+    network.with_node(0, |node, _| {
         node.broadcast(None, "now".into());
     });
     let all_have = |network: &Network| (1..4).all(|id| received(network, id, b"now"));
@@ -129,7 +129,7 @@ fn eager_broadcast_does_not_wait_for_the_round() {
 fn oversized_broadcast_travels_by_stream() {
     let mut network = cluster(2, 4);
     let long = Bytes::from(vec![b'x'; 1396]);
-    network.with(0, |node, _| node.broadcast(None, long.clone()));
+    network.with_node(0, |node, _| node.broadcast(None, long.clone()));
     let all_have = |network: &Network| (1..4).all(|id| received(network, id, &long));
     assert_within(&mut network, SECOND, all_have);
     let node = network.node(0).expect("up");
@@ -169,7 +169,7 @@ fn application_state_reaches_both_sides_of_a_join() {
 #[test]
 fn tables_are_exchanged_only_if_digests_differ() {
     let mut network = Network::new(8, Instant::now());
-    network.set_brief(true);
+    network.set_omit_tables(true);
     for id in 0..8 {
         let mut config = Network::config(name(id), id);
         // State exchanges are the only source of information.
@@ -203,7 +203,7 @@ fn tables_are_exchanged_only_if_digests_differ() {
         assert_eq!(after.tables_exchanged, before.tables_exchanged);
     };
     quiet(&mut network);
-    network.with(3, |node, now| {
+    network.with_node(3, |node, now| {
         let mut table = node.push_pull(false);
         table.nodes.truncate(1);
         table.nodes[0].name = "newcomer".to_owned();

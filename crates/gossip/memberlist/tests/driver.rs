@@ -19,7 +19,7 @@ async fn members_find_each_other_and_one_leaves_at_once() {
     let (a, mut a_events_rx) = start(loopback("a")).await;
     let (b, mut b_events_rx) = start(loopback("b")).await;
     join(&a, &b).await;
-    see(&[&a, &b], &["a", "b"]).await;
+    wait_for_members(&[&a, &b], &["a", "b"]).await;
     for events_rx in [&mut a_events_rx, &mut b_events_rx] {
         assert_eq!(next_state(events_rx).await, ("our state".into(), true));
     }
@@ -41,10 +41,10 @@ async fn members_share_a_port_on_different_addresses() {
     other.bind.set_port(a.local_addr().port());
     let (b, _b_events_rx) = start(other).await;
     join(&b, &a).await;
-    see(&[&a], &["a", "b"]).await;
+    wait_for_members(&[&a], &["a", "b"]).await;
     assert_eq!(a.members()[1].addr, b.local_addr());
     // Probes succeed only with acks from and to the bound addresses.
-    probed(&[&a, &b]).await;
+    wait_for_probes(&[&a, &b]).await;
     assert_eq!(a.stats().node.probes_failed, 0);
 }
 
@@ -66,13 +66,13 @@ async fn metadata_and_broadcasts_arrive_unchanged() {
     let (a, _a_events_rx) = start_a(|config| config.meta = every_byte(512)).await;
     let (b, mut b_events_rx) = start(loopback("b")).await;
     join(&a, &b).await;
-    see(&[&a, &b], &["a", "b"]).await;
+    wait_for_members(&[&a, &b], &["a", "b"]).await;
     assert_eq!(b.members()[0].meta, every_byte(512));
     for length in [1, 1395, 1396, 100_000] {
         deliver(&a, &mut b_events_rx, every_byte(length)).await;
     }
     assert_eq!(a.stats().node.broadcasts_by_stream, 2);
-    counted(&b, &[]).await;
+    wait_for_malformed_counts(&b, &[]).await;
 }
 
 #[tokio::test]
@@ -86,7 +86,7 @@ async fn leave_ends_at_its_timeout() {
     .await;
     let (b, mut b_events_rx) = start(loopback("b")).await;
     join(&a, &b).await;
-    see(&[&a, &b], &["a", "b"]).await;
+    wait_for_members(&[&a, &b], &["a", "b"]).await;
     let begun = std::time::Instant::now();
     a.leave(300 * MS).await;
     assert!((300 * MS..3000 * MS).contains(&begun.elapsed()));
@@ -120,13 +120,13 @@ async fn silent_member_is_declared_dead() {
     let (a, mut a_events_rx) = start(loopback("a")).await;
     let (b, b_events_rx) = start(loopback("b")).await;
     join(&a, &b).await;
-    see(&[&a], &["a", "b"]).await;
+    wait_for_members(&[&a], &["a", "b"]).await;
     drop((b, b_events_rx));
     assert_eq!(
         next_departure(&mut a_events_rx).await,
         ("b".into(), NodeState::Dead)
     );
-    see(&[&a], &["a"]).await;
+    wait_for_members(&[&a], &["a"]).await;
 }
 
 #[tokio::test]
@@ -139,7 +139,7 @@ async fn late_seed_is_joined() {
     let mut late = loopback("b");
     late.bind = addr;
     let (b, _b_events_rx) = start(late).await;
-    see(&[&a, &b], &["a", "b"]).await;
+    wait_for_members(&[&a, &b], &["a", "b"]).await;
 }
 
 #[tokio::test]
@@ -159,7 +159,7 @@ async fn one_address_gets_sixteen_connections() {
     assert_eq!(a.stats().streams_refused, 1);
     drop(streams);
     let served = async { while ask(1, &a, &stream_ping("a")).await.is_empty() {} };
-    in_time("room again", served).await;
+    with_timeout("room again", served).await;
 }
 
 /// Delegate that exchanges no tables with known members and returns the digest that it received.
@@ -174,13 +174,13 @@ impl Delegate for Brief {
         Bytes::from_static(b"everything")
     }
 
-    fn brief_opening(&self, peer: &Member, members: u64) -> Option<Bytes> {
+    fn initial_state_without_table(&self, peer: &Member, members: u64) -> Option<Bytes> {
         peer.name
             .starts_with("brief")
             .then(|| with_digest("opening", members))
     }
 
-    fn brief_reply(&self, theirs: &Bytes, members: u64) -> Option<Bytes> {
+    fn reply_without_table(&self, theirs: &Bytes, members: u64) -> Option<Bytes> {
         theirs
             .starts_with(b"opening")
             .then(|| with_digest("reply", members))
@@ -199,7 +199,7 @@ async fn tables_are_omitted_if_both_sides_support_it() {
     let (a, mut a_events_rx) = start_brief("brief-a").await;
     let (b, mut b_events_rx) = start_brief("brief-b").await;
     join(&a, &b).await;
-    see(&[&a, &b], &["brief-a", "brief-b"]).await;
+    wait_for_members(&[&a, &b], &["brief-a", "brief-b"]).await;
     for events_rx in [&mut a_events_rx, &mut b_events_rx] {
         assert_eq!(next_state(events_rx).await.0, "everything");
     }
@@ -227,7 +227,7 @@ async fn exchange_without_tables_has_none_on_the_wire() {
     for (name, is_brief) in [("brief", true), ("other", false)] {
         let announcement = Message::Alive(alive_at(name, addr, 1));
         send(&socket, &a, &encode(&announcement)).await;
-        see(&[&a], &["a", name]).await;
+        wait_for_members(&[&a], &["a", name]).await;
         a.exchange(addr);
         let request = next_request().await;
         assert_eq!(request.nodes.is_empty(), is_brief, "{name}");
@@ -238,7 +238,7 @@ async fn exchange_without_tables_has_none_on_the_wire() {
         assert!(!request.nodes.is_empty(), "{name}");
         assert_eq!(request.user_state, "everything");
         send(&socket, &a, &encode(&dead(name, 1, name))).await;
-        see(&[&a], &["a"]).await;
+        wait_for_members(&[&a], &["a"]).await;
     }
 }
 

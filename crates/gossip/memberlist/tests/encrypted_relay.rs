@@ -83,10 +83,10 @@ async fn copy(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin)
 }
 
 /// Allows enough time for a ping by stream through the relay, also on a busy machine.
-fn patient(name: &str, label: &str) -> Config {
+fn slow_probe_config(name: &str, label: &str) -> Config {
     Config {
         probe_interval: 500 * MS,
-        ..keyed(name, label, &[1])
+        ..keyed_config(name, label, &[1])
     }
 }
 
@@ -102,17 +102,17 @@ struct Pair {
 async fn pair(label: &str) -> Pair {
     let (tcp, udp, addr) = listen().await;
     let relay = Arc::<Relay>::default();
-    let (a, a_events_rx) = start(patient("a", label)).await;
+    let (a, a_events_rx) = start(slow_probe_config("a", label)).await;
     let behind = Config {
         advertise_port: Some(addr.port()),
-        ..patient("b", label)
+        ..slow_probe_config("b", label)
     };
     let (b, b_events_rx) = start(behind).await;
     tokio::spawn(relay.clone().datagrams(udp, b.local_addr()));
     tokio::spawn(relay.clone().streams(tcp, b.local_addr()));
     let joined = a.join(&[addr]).await;
     assert_eq!(joined.contacted, 1, "{joined:?}");
-    see(&[&a, &b], &["a", "b"]).await;
+    wait_for_members(&[&a, &b], &["a", "b"]).await;
     Pair {
         a,
         b,
@@ -130,7 +130,7 @@ fn by_stream_only(handle: &Handle) -> u64 {
 async fn encrypted_stream_ping_needs_a_common_key() {
     for label in ["", "blue"] {
         let mut pair = pair(label).await;
-        probed(&[&pair.a, &pair.b]).await;
+        wait_for_probes(&[&pair.a, &pair.b]).await;
         pair.relay.drops_datagrams.store(true, Ordering::SeqCst);
         let begin = by_stream_only(&pair.a);
         until("answered by stream alone", || {
@@ -169,7 +169,7 @@ async fn encrypted_traffic_is_safe_for_go_peers() {
         pair.a.broadcast(None, Bytes::from(vec![b'x'; length]));
         pair.b.broadcast(None, Bytes::from(vec![b'y'; length]));
     }
-    probed(&[&pair.a, &pair.b]).await;
+    wait_for_probes(&[&pair.a, &pair.b]).await;
     pair.relay.drops_datagrams.store(true, Ordering::SeqCst);
     until("a ping by stream", || by_stream_only(&pair.a) > 0).await;
     until("a state and a ping were exchanged", || {
@@ -178,7 +178,7 @@ async fn encrypted_traffic_is_safe_for_go_peers() {
     })
     .await;
 
-    let envelope = keyed("", "", &[1]).envelope();
+    let envelope = keyed_config("", "", &[1]).envelope();
     let Recording { datagrams, streams } = pair.relay.recording(std::mem::take);
     assert!(datagrams.len() > 10, "{} datagrams", datagrams.len());
     for datagram in datagrams {

@@ -6,11 +6,11 @@ use crate::support::*;
 #[tokio::test]
 async fn members_with_a_key_find_each_other() {
     for label in ["", "blue"] {
-        let (a, mut a_events_rx) = start(keyed("a", label, &[1])).await;
-        let (b, mut b_events_rx) = start(keyed("b", label, &[1])).await;
+        let (a, mut a_events_rx) = start(keyed_config("a", label, &[1])).await;
+        let (b, mut b_events_rx) = start(keyed_config("b", label, &[1])).await;
         join(&a, &b).await;
-        see(&[&a, &b], &["a", "b"]).await;
-        probed(&[&a, &b]).await;
+        wait_for_members(&[&a, &b], &["a", "b"]).await;
+        wait_for_probes(&[&a, &b]).await;
         // The longest payload that fits into a datagram, and the shortest that does not: an
         // envelope takes 29 bytes, a label 2 more than its length.
         let overhead = 29 + if label.is_empty() { 0 } else { 6 };
@@ -28,13 +28,13 @@ async fn members_with_a_key_find_each_other() {
 #[tokio::test]
 async fn no_message_is_sent_in_plaintext() {
     let (listener, socket, addr) = listen().await;
-    let (a, _events_rx) = start(keyed("a", "blue", &[1])).await;
-    let envelope = keyed("", "blue", &[1]).envelope();
+    let (a, _events_rx) = start(keyed_config("a", "blue", &[1])).await;
+    let envelope = keyed_config("", "blue", &[1]).envelope();
     let serve = async {
         let (mut stream, _) = listener.accept().await.unwrap();
         // Without a reply the member gives up and closes the connection.
         stream.shutdown().await.unwrap();
-        until_end(&mut stream).await
+        read_until_closed(&mut stream).await
     };
     let (_, request) = tokio::join!(join_fails(&a, addr), serve);
     assert!(request.starts_with(b"\xf4\x04blue\x0a"), "{request:?}");
@@ -45,7 +45,9 @@ async fn no_message_is_sent_in_plaintext() {
     let sealed = envelope.seal_packet(&ping, || Some([3; 12])).unwrap();
     send(&socket, &a, &sealed).await;
     let mut buffer = [0; 2048];
-    let length = in_time("an ack", socket.recv(&mut buffer)).await.unwrap();
+    let length = with_timeout("an ack", socket.recv(&mut buffer))
+        .await
+        .unwrap();
     assert!(buffer.starts_with(b"\xf4\x04blue\x01"));
     let reply = envelope.open_packet(&buffer[..length]).unwrap();
     // The ack may carry gossip.
@@ -61,8 +63,8 @@ async fn peers_with_another_key_or_label_are_rejected_and_counted() {
         ("", &[], "plaintext"),
         ("blue", &[1], "label"),
     ] {
-        let stranger = keyed("b", label, fills);
-        let (a, mut a_events_rx) = start(keyed("a", "", &[1])).await;
+        let stranger = keyed_config("b", label, fills);
+        let (a, mut a_events_rx) = start(keyed_config("a", "", &[1])).await;
         let envelope = stranger.envelope();
         let (b, mut b_events_rx) = start(stranger).await;
         join_fails(&b, a.local_addr()).await;
@@ -87,7 +89,7 @@ async fn peers_with_another_key_or_label_are_rejected_and_counted() {
 #[tokio::test]
 async fn members_with_and_without_a_key_count_unreadable_input() {
     let (plain, _plain_events_rx) = start(loopback("plain")).await;
-    let (sealed, _sealed_events_rx) = start(keyed("sealed", "", &[1])).await;
+    let (sealed, _sealed_events_rx) = start(keyed_config("sealed", "", &[1])).await;
     let outcome = sealed.join(&[plain.local_addr()]).await;
     assert_eq!(outcome.errors.len(), 1);
     // The error reply is in plaintext, which the other member does not accept either; both sides
@@ -106,7 +108,7 @@ fn decoded(envelope: &Envelope, side: StreamSide, bytes: &[u8]) -> StreamMessage
 #[tokio::test]
 async fn unreadable_envelope_gets_an_error_reply() {
     let seal = |fills: &[u8], message| {
-        let envelope = keyed("", "", fills).envelope();
+        let envelope = keyed_config("", "", fills).envelope();
         let sealed = envelope.seal_stream(message, StreamSide::Dialling, || Some([5; 12]));
         sealed.unwrap()
     };
@@ -125,7 +127,7 @@ async fn unreadable_envelope_gets_an_error_reply() {
         (&[1], seal(&[2], vec![8; 200_000]), wrong_key),
         (&[1], seal(&[1], ping()), stream_ack(7)),
     ] {
-        let config = keyed("a", "", fills);
+        let config = keyed_config("a", "", fills);
         let envelope = config.envelope();
         let (a, _events_rx) = start(config).await;
         let reply = ask(1, &a, &request).await;
@@ -135,20 +137,20 @@ async fn unreadable_envelope_gets_an_error_reply() {
 
 #[tokio::test]
 async fn keys_rotate_without_losing_a_member() {
-    let (a, mut a_events_rx) = start(keyed("a", "", &[1])).await;
-    let (b, mut b_events_rx) = start(keyed("b", "", &[1])).await;
-    let (c, mut c_events_rx) = start(keyed("c", "", &[1])).await;
+    let (a, mut a_events_rx) = start(keyed_config("a", "", &[1])).await;
+    let (b, mut b_events_rx) = start(keyed_config("b", "", &[1])).await;
+    let (c, mut c_events_rx) = start(keyed_config("c", "", &[1])).await;
     let all = [&a, &b, &c];
     join(&b, &a).await;
     join(&c, &a).await;
-    see(&all, &["a", "b", "c"]).await;
+    wait_for_members(&all, &["a", "b", "c"]).await;
 
     // One step after the other, as an operator would do it, with probes between the steps.
     for (step, fills) in [("install", &[1, 2][..]), ("use", &[2, 1]), ("remove", &[2])] {
         for handle in all {
             let keyring = ring(fills).expect("keys");
             assert_eq!(handle.replace_keyring(keyring), Ok(()), "{step}");
-            probed(&all).await;
+            wait_for_probes(&all).await;
         }
         deliver(&c, &mut a_events_rx, step).await;
         while next_message(&mut b_events_rx).await != step {}
@@ -161,7 +163,7 @@ async fn keys_rotate_without_losing_a_member() {
     assert_no_member_left(&mut c_events_rx);
 
     // The old key is no longer accepted.
-    let (old, _old_events_rx) = start(keyed("old", "", &[1])).await;
+    let (old, _old_events_rx) = start(keyed_config("old", "", &[1])).await;
     join_fails(&old, a.local_addr()).await;
 }
 
@@ -180,7 +182,7 @@ async fn encryption_can_be_enabled_in_a_running_cluster() {
     let stage = |name: &str, fills: &[u8], verify_incoming, verify_outgoing| Config {
         verify_incoming,
         verify_outgoing,
-        ..keyed(name, "", fills)
+        ..keyed_config(name, "", fills)
     };
     let stages = |name: &str| {
         [
@@ -196,8 +198,8 @@ async fn encryption_can_be_enabled_in_a_running_cluster() {
         let (c, mut c_events_rx) = start(stages("c")[to].clone()).await;
         join(&b, &a).await;
         join(&a, &c).await;
-        see(&[&a, &b, &c], &["a", "b", "c"]).await;
-        probed(&[&a, &b, &c]).await;
+        wait_for_members(&[&a, &b, &c], &["a", "b", "c"]).await;
+        wait_for_probes(&[&a, &b, &c]).await;
         for (sender, events_rx) in [(&a, &mut b_events_rx), (&c, &mut a_events_rx)] {
             deliver(sender, events_rx, sender.local_addr().to_string()).await;
         }
@@ -230,8 +232,8 @@ async fn ipv6_members_find_each_other_with_and_without_a_key() {
         assert!(seed.starts_with("[::1]:"), "{seed}");
         let seed = seed.parse().expect("an address");
         assert_eq!(b.join(&[seed]).await.contacted, 1);
-        see(&[&a, &b], &["a", "b"]).await;
-        probed(&[&a, &b]).await;
+        wait_for_members(&[&a, &b], &["a", "b"]).await;
+        wait_for_probes(&[&a, &b]).await;
         let listed = b.members().into_iter().find(|member| member.name == "a");
         assert_eq!(listed.expect("listed").addr, a.local_addr());
         assert_no_member_left(&mut a_events_rx);
@@ -256,7 +258,7 @@ async fn keys_of_a_running_member_are_not_printed() {
 
 /// Settings that accept and send plaintext despite these keys.
 fn permissive(name: &str, fills: &[u8]) -> Config {
-    let mut config = keyed(name, "", fills);
+    let mut config = keyed_config(name, "", fills);
     (config.verify_incoming, config.verify_outgoing) = (false, false);
     config
 }
@@ -280,18 +282,18 @@ async fn secret_queries_need_a_common_key() {
     assert!(!a.is_encrypting());
     for (fills, is_answered) in [(&[2][..], true), (&[1], true), (&[3], false), (&[], false)] {
         let (b, _b_events_rx) = start(permissive("b", fills)).await;
-        let reply = b.ask_secret(a.local_addr(), "secret?".into()).await;
+        let reply = b.query_encrypted(a.local_addr(), "secret?".into()).await;
         let expected = is_answered.then(|| "secret!".into());
         assert_eq!(reply.ok(), expected, "{fills:?}");
-        let plain = b.ask(a.local_addr(), "secret?".into()).await;
+        let plain = b.query(a.local_addr(), "secret?".into()).await;
         assert_ne!(plain.ok(), Some("secret!".into()));
     }
 }
 
 #[tokio::test]
 async fn join_works_with_an_old_key_and_after_a_switch() {
-    let (a, _a_events_rx) = start(keyed("a", "", &[2, 1])).await;
-    let (b, _b_events_rx) = start(keyed("b", "", &[1])).await;
+    let (a, _a_events_rx) = start(keyed_config("a", "", &[2, 1])).await;
+    let (b, _b_events_rx) = start(keyed_config("b", "", &[1])).await;
     join(&b, &a).await;
     b.replace_encryption(ring(&[2, 1]).expect("keys"), false, false)
         .unwrap();
@@ -308,14 +310,14 @@ async fn secret_query_of_a_member_is_not_counted_as_invalid() {
     let (plain, _plain_events_rx) = start(loopback("plain")).await;
     let (member, _member_events_rx) = start(permissive("member", &[1])).await;
     join(&member, &plain).await;
-    let reply = member.ask_secret(plain.local_addr(), "secret?".into());
+    let reply = member.query_encrypted(plain.local_addr(), "secret?".into());
     assert!(reply.await.expect_err("no key").suggests_other_keys());
     let stranger = Config {
         keyring: ring(&[1]),
         ..config_at("stranger", "127.0.0.2")
     };
     let (stranger, _stranger_events_rx) = start(stranger).await;
-    let reply = stranger.ask_secret(plain.local_addr(), "secret?".into());
+    let reply = stranger.query_encrypted(plain.local_addr(), "secret?".into());
     assert!(reply.await.is_err());
     until("counted", || count(&plain, "encryption") == 1).await;
 }

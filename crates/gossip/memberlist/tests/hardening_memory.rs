@@ -16,7 +16,7 @@ use crate::support::*;
 
 const BUDGET: usize = 128 * MIB;
 /// Memory for everything except streams: threads, sockets, buffers of data being written.
-const ELSEWHERE: usize = 16 * MIB;
+const NON_STREAM_MEMORY: usize = 16 * MIB;
 
 const NAME: &str = "concurrent_bombs_stay_within_the_budget";
 /// Settings of glibc; other allocators ignore them.
@@ -93,11 +93,15 @@ async fn throw_bombs() {
             }
         }
     };
-    in_time("the storm", all).await;
+    with_timeout("the storm", all).await;
     let grown = peak("VmHWM") - before;
     let stats = a.stats();
     assert_eq!((stats.streams_in, stats.streams_refused), (BOMBS.into(), 0));
-    assert!(grown < BUDGET + ELSEWHERE, "{} MiB: {stats:?}", grown / MIB);
+    assert!(
+        grown < BUDGET + NON_STREAM_MEMORY,
+        "{} MiB: {stats:?}",
+        grown / MIB
+    );
     // The budget was really used: some exchanges succeeded, and others found it exhausted.
     assert!(stats.exchanges_in > 0, "{stats:?}");
     assert!(count(&a, "stream_budget") > 0, "{stats:?}");

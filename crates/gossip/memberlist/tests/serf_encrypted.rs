@@ -71,7 +71,7 @@ impl Serf {
     }
 
     /// Waits until the agent lists these members as alive, and no others in any state.
-    async fn lists(&self, names: &[&str]) {
+    async fn wait_for_members(&self, names: &[&str]) {
         let search = async {
             loop {
                 let members = self.ask(&["members"]).await;
@@ -86,7 +86,7 @@ impl Serf {
                 }
             }
         };
-        in_time(&format!("{} lists {names:?}", self.rpc), search).await;
+        with_timeout(&format!("{} lists {names:?}", self.rpc), search).await;
     }
 
     /// Changes the keys. Serf sends all members a query of its own, which this crate does not
@@ -112,7 +112,7 @@ impl Drop for Serf {
     }
 }
 
-fn ours(name: &str, ip: &str, keyring: Option<Keyring>) -> Config {
+fn serf_compatible_config(name: &str, ip: &str, keyring: Option<Keyring>) -> Config {
     Config {
         keyring,
         accept_missing_cluster_name: true,
@@ -128,7 +128,7 @@ async fn join_serf(handle: &Handle, serf: &Serf) {
             tokio::time::sleep(20 * MS).await;
         }
     };
-    in_time("joining Serf", joining).await;
+    with_timeout("joining Serf", joining).await;
 }
 
 fn assert_undisturbed(handle: &Handle, events_rx: &mut Events) {
@@ -147,11 +147,11 @@ async fn member_joins_serf_with_the_same_key() {
         (KEY_3_OF_16_BYTES, Some(Keyring::new(short)), "127.0.0.61"),
     ] {
         let serf = Serf::start(ip, "serf", encoded);
-        let (a, mut events_rx) = start(ours("a", ip, keyring)).await;
+        let (a, mut events_rx) = start(serf_compatible_config("a", ip, keyring)).await;
         join_serf(&a, &serf).await;
-        see(&[&a], &["a", "serf"]).await;
-        serf.lists(&["a", "serf"]).await;
-        probed(&[&a]).await;
+        wait_for_members(&[&a], &["a", "serf"]).await;
+        serf.wait_for_members(&["a", "serf"]).await;
+        wait_for_probes(&[&a]).await;
         assert_undisturbed(&a, &mut events_rx);
     }
 }
@@ -160,15 +160,16 @@ async fn member_joins_serf_with_the_same_key() {
 #[tokio::test]
 async fn serf_agent_with_another_key_or_none_is_not_joined() {
     let serf = Serf::start("127.0.0.62", "serf", KEY_1);
-    let (a, _a_events_rx) = start(ours("a", "127.0.0.62", ring(&[1]))).await;
+    let (a, _a_events_rx) = start(serf_compatible_config("a", "127.0.0.62", ring(&[1]))).await;
     join_serf(&a, &serf).await;
     for keyring in [ring(&[2]), None] {
-        let (stranger, _events_rx) = start(ours("stranger", "127.0.0.62", keyring)).await;
+        let (stranger, _events_rx) =
+            start(serf_compatible_config("stranger", "127.0.0.62", keyring)).await;
         join_fails(&stranger, serf.addr).await;
         join_fails(&a, stranger.local_addr()).await;
     }
-    serf.lists(&["a", "serf"]).await;
-    see(&[&a], &["a", "serf"]).await;
+    serf.wait_for_members(&["a", "serf"]).await;
+    wait_for_members(&[&a], &["a", "serf"]).await;
 }
 
 #[ignore = "needs serf; tests/run runs it"]
@@ -176,14 +177,14 @@ async fn serf_agent_with_another_key_or_none_is_not_joined() {
 async fn keys_rotate_together_with_a_serf_agent() {
     let keys = format!("[{KEY_1:?}]");
     let serf = Serf::start("127.0.0.63", "serf", &keys);
-    let (a, mut a_events_rx) = start(ours("a", "127.0.0.63", ring(&[1]))).await;
-    let (b, mut b_events_rx) = start(ours("b", "127.0.0.64", ring(&[1]))).await;
+    let (a, mut a_events_rx) = start(serf_compatible_config("a", "127.0.0.63", ring(&[1]))).await;
+    let (b, mut b_events_rx) = start(serf_compatible_config("b", "127.0.0.64", ring(&[1]))).await;
     join_serf(&a, &serf).await;
     join_serf(&b, &serf).await;
     let all = [&a, &b];
     let names = ["a", "b", "serf"];
-    see(&all, &names).await;
-    serf.lists(&names).await;
+    wait_for_members(&all, &names).await;
+    serf.wait_for_members(&names).await;
 
     let use_keys = |handle: &Handle, fills: &[u8]| {
         let keyring = ring(fills).expect("keys");
@@ -194,23 +195,23 @@ async fn keys_rotate_together_with_a_serf_agent() {
     }
     serf.change_keys(&format!("-install={KEY_2}"), &[KEY_1, KEY_2])
         .await;
-    probed(&all).await;
+    wait_for_probes(&all).await;
     use_keys(&a, &[2, 1]);
-    probed(&all).await;
+    wait_for_probes(&all).await;
     serf.change_keys(&format!("-use={KEY_2}"), &[KEY_2, KEY_1])
         .await;
-    probed(&all).await;
+    wait_for_probes(&all).await;
     use_keys(&b, &[2, 1]);
-    probed(&all).await;
+    wait_for_probes(&all).await;
     serf.change_keys(&format!("-remove={KEY_1}"), &[KEY_2])
         .await;
     for handle in all {
         use_keys(handle, &[2]);
         assert_eq!(*handle.keys(), [key(2)]);
     }
-    probed(&all).await;
-    see(&all, &names).await;
-    serf.lists(&names).await;
+    wait_for_probes(&all).await;
+    wait_for_members(&all, &names).await;
+    serf.wait_for_members(&names).await;
     assert_undisturbed(&a, &mut a_events_rx);
     assert_undisturbed(&b, &mut b_events_rx);
     // Serf's log of the same period: no member failed, no member came back.

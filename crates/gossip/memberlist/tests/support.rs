@@ -47,7 +47,7 @@ pub(crate) fn loopback(name: &str) -> Config {
 }
 
 /// Settings with a label, and with the keys of [`ring`].
-pub(crate) fn keyed(name: &str, label: &str, fills: &[u8]) -> Config {
+pub(crate) fn keyed_config(name: &str, label: &str, fills: &[u8]) -> Config {
     let mut config = loopback(name);
     (config.label, config.keyring) = (label.to_owned(), ring(fills));
     config
@@ -89,7 +89,7 @@ pub(crate) async fn join_fails(member: &Handle, seed: SocketAddr) -> memberlist:
     outcome.errors.remove(0).1
 }
 
-pub(crate) async fn in_time<T>(label: &str, work: impl Future<Output = T>) -> T {
+pub(crate) async fn with_timeout<T>(label: &str, work: impl Future<Output = T>) -> T {
     let outcome = tokio::time::timeout(PATIENCE, work).await;
     outcome.unwrap_or_else(|_| panic!("not within {PATIENCE:?}: {label}"))
 }
@@ -101,7 +101,7 @@ pub(crate) async fn until(label: &str, mut condition: impl FnMut() -> bool) {
             tokio::time::sleep(5 * MS).await;
         }
     };
-    in_time(label, poll).await;
+    with_timeout(label, poll).await;
 }
 
 /// Returns the first event that `select` maps to a value.
@@ -113,7 +113,7 @@ pub(crate) async fn event<T>(events_rx: &mut Events, select: impl Fn(Event) -> O
             }
         }
     };
-    in_time("an event", search).await
+    with_timeout("an event", search).await
 }
 
 /// Returns the next application state of a peer, and whether it came with a join.
@@ -149,17 +149,17 @@ pub(crate) fn assert_no_member_left(events_rx: &mut Events) {
 }
 
 /// Waits until all handles list exactly these members, in the order of their names.
-pub(crate) async fn see(handles: &[&Handle], names: &[&str]) {
+pub(crate) async fn wait_for_members(handles: &[&Handle], names: &[&str]) {
     for handle in handles {
         let mut members = handle.members_changed();
         let listed =
             members.wait_for(|members| members.iter().map(|member| &member.name).eq(names));
-        in_time("the members", listed).await.expect("running");
+        with_timeout("the members", listed).await.expect("running");
     }
 }
 
 /// Waits until three more probes of each member have been answered.
-pub(crate) async fn probed(handles: &[&Handle]) {
+pub(crate) async fn wait_for_probes(handles: &[&Handle]) {
     let count = |handle: &Handle| handle.stats().node.probes_succeeded;
     let begin: Vec<u64> = handles.iter().map(|handle| count(handle)).collect();
     for (handle, begin) in handles.iter().zip(begin) {
@@ -173,7 +173,7 @@ pub(crate) fn count(member: &Handle, kind: &str) -> u64 {
 }
 
 /// Waits until the counters of invalid input are exactly `expected`.
-pub(crate) async fn counted(member: &Handle, expected: &[(&'static str, u64)]) {
+pub(crate) async fn wait_for_malformed_counts(member: &Handle, expected: &[(&'static str, u64)]) {
     let matches = || member.stats().malformed.into_iter().eq(expected.to_vec());
     until(&format!("counters {expected:?}"), matches).await;
 }
@@ -188,11 +188,11 @@ pub(crate) async fn send(socket: &UdpSocket, to: &Handle, datagram: &[u8]) {
 }
 
 /// Sends a ping by datagram and waits for the ack.
-pub(crate) async fn acked(socket: &UdpSocket, to: &Handle, seq_no: u32) {
+pub(crate) async fn ping_and_await_ack(socket: &UdpSocket, to: &Handle, seq_no: u32) {
     send(socket, to, &encode(&ping(seq_no, "a"))).await;
     let mut buffer = [0; 4096];
     loop {
-        let received = in_time("an ack", socket.recv(&mut buffer)).await;
+        let received = with_timeout("an ack", socket.recv(&mut buffer)).await;
         let packet = decode_packet(&buffer[..received.expect("received")], &filter("default"));
         // The ack may carry gossip.
         if packet.messages.first() == Some(&ack(seq_no)) {
@@ -226,14 +226,14 @@ pub(crate) async fn open(from: u8, to: &Handle, request: &[u8]) -> TcpStream {
 
 /// Returns all bytes received for a request. The sender keeps its side open, as all requesters do.
 pub(crate) async fn ask(from: u8, to: &Handle, request: &[u8]) -> Vec<u8> {
-    until_end(&mut open(from, to, request).await).await
+    read_until_closed(&mut open(from, to, request).await).await
 }
 
 /// Reads a stream to its end. A reset counts as the end, since unread input on the other side
 /// causes one.
-pub(crate) async fn until_end(stream: &mut (impl AsyncReadExt + Unpin)) -> Vec<u8> {
+pub(crate) async fn read_until_closed(stream: &mut (impl AsyncReadExt + Unpin)) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let _ = in_time("the end of a stream", stream.read_to_end(&mut bytes)).await;
+    let _ = with_timeout("the end of a stream", stream.read_to_end(&mut bytes)).await;
     bytes
 }
 
@@ -246,12 +246,12 @@ pub(crate) async fn respond(
     let (mut stream, _) = listener.accept().await.expect("a connection");
     let mut decoder = StreamDecoder::new(filter("default"));
     loop {
-        let byte = in_time("a request", stream.read_u8())
+        let byte = with_timeout("a request", stream.read_u8())
             .await
             .expect("a byte");
         if let StreamProgress::Complete(request) = decoder.feed(&[byte]).expect("well-formed") {
             stream.write_all(&reply(&request)).await.expect("written");
-            until_end(&mut stream).await;
+            read_until_closed(&mut stream).await;
             return request;
         }
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use catalog::Service;
 use catalog::{Snapshot, Status};
 
-use super::formation::Cluster;
+use super::simulated_cluster::SimulatedCluster;
 
 /// Wrong records, summed over all running hosts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -18,17 +18,17 @@ pub(super) struct Audit {
     pub(super) zombies: usize,
 }
 
-impl Cluster {
+impl SimulatedCluster {
     /// Returns the actual status of all instances on running hosts, by host and instance.
-    fn truth(&self) -> BTreeMap<(&str, &str), Status> {
-        let own = self.running().flat_map(|(_, host)| host.own());
+    fn actual_statuses(&self) -> BTreeMap<(&str, &str), Status> {
+        let own = self.running().flat_map(|(_, host)| host.own_services());
         own.map(|service| ((&*service.hostname, &*service.id), service.status))
             .collect()
     }
 
     /// Compares all running hosts.
     pub(super) fn audit(&self) -> Audit {
-        let truth = self.truth();
+        let truth = self.actual_statuses();
         // Equal digests mean equal live records, so one snapshot of each digest is enough.
         let mut kinds: BTreeMap<u64, (&Snapshot, usize)> = BTreeMap::new();
         for (_, host) in self.running() {
@@ -53,7 +53,7 @@ impl Cluster {
     /// Describes the state of each host and lists each wrong record, for debugging.
     #[cfg(test)]
     pub(super) fn errors(&self) -> String {
-        let truth = self.truth();
+        let truth = self.actual_statuses();
         let mut lines = Vec::new();
         for (id, host) in self.running() {
             let snapshot = host.snapshot();

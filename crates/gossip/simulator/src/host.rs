@@ -16,14 +16,14 @@ use cluster_state::{
     join::{self, RETRY_INTERVAL_MAX},
     member_meta,
     replica::Replica,
-    state_machine::{Action, Core, Counters},
+    state_machine::{Action, ClusterMachine, Counters},
     sync::anti_entropy,
 };
 use health::LocalUpdate;
 use sys::backoff::Backoff;
 
 /// Update for an instance whose check has a result.
-fn present(service: Service) -> LocalUpdate {
+fn present_update(service: Service) -> LocalUpdate {
     LocalUpdate::Present {
         service,
         checked: true,
@@ -56,10 +56,10 @@ impl WallClock {
 
 /// The agent of a simulated host.
 #[derive(Debug)]
-pub(super) struct Host {
+pub(super) struct SimulatedHost {
     id: HostId,
     name: String,
-    core: Core,
+    core: ClusterMachine,
     /// Services that run on this host.
     own: Vec<Service>,
     clock: WallClock,
@@ -74,7 +74,7 @@ pub(super) struct Host {
     watch: Rc<RefCell<SpreadWatch>>,
 }
 
-/// Settings of a [`Host`].
+/// Settings of a [`SimulatedHost`].
 #[derive(Debug)]
 pub(super) struct HostSettings {
     /// The host's number in the network.
@@ -87,7 +87,7 @@ pub(super) struct HostSettings {
     pub(super) watch: Rc<RefCell<SpreadWatch>>,
 }
 
-impl Host {
+impl SimulatedHost {
     /// Creates a host that has been a member for long: `replica` contains all records already, including those of
     /// `own`.
     pub(super) fn established(
@@ -99,7 +99,7 @@ impl Host {
         let mut host = Self {
             id: settings.id,
             name: replica.hostname().to_owned(),
-            core: Core::new(replica, Arc::new(Counters::default()), settings.id as u64),
+            core: ClusterMachine::new(replica, Arc::new(Counters::default()), settings.id as u64),
             own,
             clock: settings.clock,
             seeds: settings.seeds,
@@ -111,9 +111,9 @@ impl Host {
             watch: settings.watch,
         };
         host.announce_all(now);
-        host.core.joined(host.clock.now(now));
+        host.core.first_join_attempted(host.clock.now(now));
         // The other hosts have these records already, so the actions are dropped.
-        host.core.actions();
+        host.core.take_actions();
         host
     }
 
@@ -128,26 +128,27 @@ impl Host {
     }
 
     /// The services that run on this host.
-    pub(super) fn own(&self) -> &[Service] {
+    pub(super) fn own_services(&self) -> &[Service] {
         &self.own
     }
 
     /// The cluster state machine, including its clock estimate.
     #[cfg(test)]
-    pub(super) fn core(&self) -> &Core {
+    pub(super) fn core(&self) -> &ClusterMachine {
         &self.core
     }
 
     /// Merges a state that this host has fetched.
     #[cfg(test)]
-    pub(super) fn fetched(
+    pub(super) fn merge_fetched(
         &mut self,
         state: &Bytes,
         attachment: cluster_state::attachment_state::Attachment,
         now: Instant,
         node: &mut Node,
     ) -> Vec<StreamRequest> {
-        self.core.fetched(state, attachment, self.clock.now(now));
+        self.core
+            .merge_fetched(state, attachment, self.clock.now(now));
         self.execute_actions(now, node)
     }
 
@@ -164,12 +165,12 @@ impl Host {
         for gone in &before {
             if !self.own.iter().any(|service| service.id == gone.id) {
                 let id = gone.id.clone();
-                self.core.local(LocalUpdate::Gone { id }, now);
+                self.core.handle_local_update(LocalUpdate::Gone { id }, now);
             }
         }
         for service in self.own.clone() {
             if !before.contains(&service) {
-                self.core.local(present(service), now);
+                self.core.handle_local_update(present_update(service), now);
             }
         }
         self.execute_actions(now.monotonic, node)
@@ -177,14 +178,14 @@ impl Host {
 
     /// Announces tombstones for all services of this host; the node must leave next.
     pub(super) fn announce_leave(&mut self, now: Instant, node: &mut Node) -> Vec<StreamRequest> {
-        self.core.farewell(self.clock.now(now));
+        self.core.deregister_all(self.clock.now(now));
         self.execute_actions(now, node)
     }
 
     fn announce_all(&mut self, now: Instant) {
         let now = self.clock.now(now);
         for service in self.own.clone() {
-            self.core.local(present(service), now);
+            self.core.handle_local_update(present_update(service), now);
         }
     }
 
@@ -195,7 +196,7 @@ impl Host {
             join: false,
             full,
         };
-        for action in self.core.actions() {
+        for action in self.core.take_actions() {
             match action {
                 Action::Broadcast {
                     key,
@@ -220,7 +221,7 @@ impl Host {
                 }
                 Action::CatchUp(None) => node.exchange_with_any(),
                 // The simulation gives no drain commands, and follows members by itself.
-                Action::Keep(_) | Action::Applied { .. } | Action::MemberChanged(_) => {}
+                Action::StoreDrains(_) | Action::Applied { .. } | Action::MemberChanged(_) => {}
                 Action::Changed(change) => {
                     let at = now.saturating_duration_since(self.clock.start);
                     let mut watch = self.watch.borrow_mut();
@@ -245,7 +246,7 @@ impl Host {
             })
             .collect();
         let alone = self.snapshot().members.size() <= 1;
-        let pause = join::next_pause(&mut self.join_pauses, missing.is_empty(), alone);
+        let pause = join::next_retry_delay(&mut self.join_pauses, missing.is_empty(), alone);
         self.join_at = Some(now + pause);
         missing
     }
@@ -253,16 +254,16 @@ impl Host {
     /// Completes the first join: announces the services of this host.
     fn join_done(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.joined, true) {
-            self.core.joined(self.clock.now(now));
+            self.core.first_join_attempted(self.clock.now(now));
             self.announce_all(now);
         }
     }
 }
 
-impl Application for Host {
+impl Application for SimulatedHost {
     fn handle_event(&mut self, now: Instant, event: Event, node: &mut Node) -> Vec<StreamRequest> {
         let first_state = matches!(event, Event::RemoteState { join: true, .. });
-        self.core.gossip(event, self.clock.now(now));
+        self.core.handle_gossip_event(event, self.clock.now(now));
         if first_state {
             self.join_done(now);
         }
@@ -289,12 +290,12 @@ impl Application for Host {
         requests
     }
 
-    fn opening(&self, now: Instant, peer: Option<&Member>, _join: bool) -> Bytes {
+    fn initial_state(&self, now: Instant, peer: Option<&Member>, _join: bool) -> Bytes {
         let clock = self.clock.now(now).wall;
         match peer {
             // All members are simulated agents, so the peer supports this opening.
-            Some(_) => anti_entropy::opening(self.snapshot(), clock, None),
-            None => anti_entropy::greeting(self.snapshot(), clock),
+            Some(_) => anti_entropy::opening_message(self.snapshot(), clock, None),
+            None => anti_entropy::hello_message(self.snapshot(), clock),
         }
     }
 
@@ -302,13 +303,18 @@ impl Application for Host {
         anti_entropy::reply(self.snapshot(), theirs, self.clock.now(now).wall)
     }
 
-    fn brief_opening(&self, now: Instant, peer: &Member, members: u64) -> Option<Bytes> {
+    fn initial_state_without_table(
+        &self,
+        now: Instant,
+        peer: &Member,
+        members: u64,
+    ) -> Option<Bytes> {
         let clock = self.clock.now(now).wall;
-        let ours = member_meta::is_ours(&peer.meta);
-        ours.then(|| anti_entropy::opening(self.snapshot(), clock, Some(members)))
+        let ours = member_meta::is_agent(&peer.meta);
+        ours.then(|| anti_entropy::opening_message(self.snapshot(), clock, Some(members)))
     }
 
-    fn brief_reply(&self, now: Instant, theirs: &Bytes, members: u64) -> Option<Bytes> {
+    fn reply_without_table(&self, now: Instant, theirs: &Bytes, members: u64) -> Option<Bytes> {
         let clock = self.clock.now(now).wall;
         anti_entropy::brief_reply(self.snapshot(), theirs, clock, members)
     }
@@ -322,7 +328,7 @@ impl Application for Host {
         Self {
             id: self.id,
             name: self.name.clone(),
-            core: Core::new(replica, Arc::new(Counters::default()), seed),
+            core: ClusterMachine::new(replica, Arc::new(Counters::default()), seed),
             own: self.own.clone(),
             clock: self.clock,
             seeds: self.seeds.clone(),

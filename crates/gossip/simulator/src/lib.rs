@@ -11,13 +11,13 @@
 //! | `table`, `plot`, `progress` | output for people |
 
 mod audit;
-mod formation;
 mod host;
 pub mod options;
 pub mod plot;
 mod progress;
 pub mod report;
 mod scenario;
+mod simulated_cluster;
 pub mod table;
 mod units;
 mod watch;
@@ -32,10 +32,10 @@ use rand_pcg::Pcg64Mcg;
 use ::sys::process::process_stats;
 
 use self::{
-    formation::{Cluster, ClusterSettings},
     options::Options,
     progress::Progress,
     report::{Report, Settings, Totals},
+    simulated_cluster::{ClusterSettings, SimulatedCluster},
 };
 
 /// Runs the simulation, draws it if requested, and returns the report: JSON, or text with or without colours.
@@ -61,17 +61,18 @@ pub fn run(options: &Options, colours: bool) -> anyhow::Result<String> {
 
 /// Runs the simulation.
 fn simulate(options: &Options, progress: scenario::OnProgress<'_>) -> anyhow::Result<Report> {
-    let begin = (Instant::now(), process_stats::processor_time());
+    let begin = (Instant::now(), process_stats::cpu_time());
     let hosts = options.hosts as usize;
     let services = options.services as usize;
     let formation = ClusterSettings {
         hosts,
-        partitioned: options.hosts_apart(),
+        partitioned: options.partitioned_hosts(),
         services,
         seed: options.seed,
         faults: options.network.faults(),
     };
-    let mut cluster = Cluster::with_settings(&formation, |host| clock_error_ns(options, host))?;
+    let mut cluster =
+        SimulatedCluster::with_settings(&formation, |host| clock_error_ns(options, host))?;
     let (phases, traffic) = scenario::run(&mut cluster, options, progress)?;
     let virtual_s = cluster.elapsed().as_secs_f64();
     let (audit, sent) = (cluster.audit(), cluster.traffic());
@@ -94,7 +95,7 @@ fn simulate(options: &Options, progress: scenario::OnProgress<'_>) -> anyhow::Re
             streams: sent.streams,
             bytes_by_stream: sent.stream_bytes,
             mean_bytes_per_host_per_s: sent.bytes() as f64 / hosts as f64 / virtual_s,
-            cpu_s: process_stats::processor_time()
+            cpu_s: process_stats::cpu_time()
                 .saturating_sub(begin.1)
                 .as_secs_f64(),
             wall_s: begin.0.elapsed().as_secs_f64(),

@@ -51,7 +51,7 @@ pub struct Options {
 
 impl Options {
     /// Returns the duration of the scenario.
-    pub fn time(&self) -> Duration {
+    pub fn scenario_duration(&self) -> Duration {
         let default = match self.scenario {
             Scenario::Change | Scenario::Churn | Scenario::Join => 10,
             Scenario::Reunion => 1,
@@ -64,7 +64,7 @@ impl Options {
     }
 
     /// Returns the number of hosts in the smaller part of an initial partition.
-    pub fn hosts_apart(&self) -> usize {
+    pub fn partitioned_hosts(&self) -> usize {
         match self.scenario {
             Scenario::Reunion => (self.hosts * self.smaller_part / 100).max(1) as usize,
             _ => 0,
@@ -78,7 +78,7 @@ impl Options {
             Scenario::Join | Scenario::Restart | Scenario::Partition | Scenario::Reunion => 2,
             _ => 0,
         };
-        self.time() + Duration::from_secs(more)
+        self.scenario_duration() + Duration::from_secs(more)
     }
 }
 
@@ -142,7 +142,7 @@ pub enum Scenario {
 }
 
 /// Returns the name of a value on the command line.
-pub fn word(value: &impl ValueEnum) -> String {
+pub fn value_name(value: &impl ValueEnum) -> String {
     let word = value.to_possible_value();
     word.map_or_else(String::new, |word| word.get_name().to_owned())
 }

@@ -34,7 +34,10 @@ type Line = (&'static str, Vec<(f64, f64)>);
 
 /// Returns the plot as an XML document.
 pub fn svg(report: &Report) -> String {
-    let title = format!("How changes spread among {}", report.settings.cluster());
+    let title = format!(
+        "How changes spread among {}",
+        report.settings.describe_cluster()
+    );
     let mut canvas = Canvas(format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" \
          width=\"{WIDTH}\" height=\"{HEIGHT}\" role=\"img\">\n\
@@ -43,7 +46,7 @@ pub fn svg(report: &Report) -> String {
         include_str!("plot/style.css")
     ));
     canvas.text("title", (24.0, 34.0), &title);
-    canvas.text("note", (24.0, 56.0), &report.settings.run());
+    canvas.text("note", (24.0, 56.0), &report.settings.describe_run());
     canvas.spread(report.spread.as_ref());
     canvas.traffic(&report.traffic);
     canvas.0 + "</svg>\n"
@@ -60,7 +63,7 @@ impl Canvas {
         let Some(last) = spread.curve.last() else {
             return self.heading(SPREAD_TOP, heading, "no host heard of a change");
         };
-        self.heading(SPREAD_TOP, heading, &spread.reach());
+        self.heading(SPREAD_TOP, heading, &spread.describe_reach());
         let x = Axis::logarithmic(1.0, last.ms, units::millis);
         let y = Axis::linear(100.0, |percent| format!("{percent} %"));
         // The curve continues horizontally to both edges.

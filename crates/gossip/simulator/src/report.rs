@@ -13,7 +13,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::{
-    options::{NetworkProfile, Scenario, word},
+    options::{NetworkProfile, Scenario, value_name},
     units,
 };
 
@@ -63,15 +63,15 @@ pub struct Settings {
 
 impl Settings {
     /// Describes the cluster for people.
-    pub(super) fn cluster(&self) -> String {
+    pub(super) fn describe_cluster(&self) -> String {
         let hosts = units::counted(self.hosts, "host");
         let services = units::counted(self.services_per_host, "service");
         format!("{hosts}, {services} each")
     }
 
     /// Describes the run for people.
-    pub(super) fn run(&self) -> String {
-        let (scenario, network) = (word(&self.scenario), word(&self.network));
+    pub(super) fn describe_run(&self) -> String {
+        let (scenario, network) = (value_name(&self.scenario), value_name(&self.network));
         let (time, seed) = (units::seconds(self.virtual_s), self.seed);
         format!("scenario {scenario} for {time}, network {network}, seed {seed}")
     }
@@ -117,7 +117,7 @@ pub struct Spread {
 
 impl Spread {
     /// Describes how many changes have reached every host.
-    pub(super) fn reach(&self) -> String {
+    pub(super) fn describe_reach(&self) -> String {
         let everywhere = units::count(self.changes_everywhere as u64);
         let changes = units::counted(self.changes, "change");
         format!("{everywhere} of {changes} reached all")
@@ -184,7 +184,7 @@ pub struct Load {
 impl TrafficSample {
     /// Returns the sample of a window of length `window` that ends at `at`, from the bytes that each host sent in it;
     /// `None` without hosts or time. Reorders `bytes_by_host`.
-    pub fn of_window(at: Duration, window: Duration, bytes_by_host: &mut [u64]) -> Option<Self> {
+    pub fn from_window(at: Duration, window: Duration, bytes_by_host: &mut [u64]) -> Option<Self> {
         if window.is_zero() || bytes_by_host.is_empty() {
             return None;
         }

@@ -8,9 +8,9 @@ use rand::{RngExt, SeedableRng, seq::SliceRandom};
 use rand_pcg::Pcg64Mcg;
 
 use super::{
-    formation::{Cluster, SEEDS, instance_id},
     options::{NetworkProfile, Options, Scenario},
     report::{Phase, TrafficSample},
+    simulated_cluster::{SEEDS, SimulatedCluster, instance_id},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ pub(super) type OnProgress<'a> = &'a mut dyn FnMut(&'static str, Duration);
 /// # Errors
 /// If the gossip rejects a setting.
 pub(super) fn run(
-    cluster: &mut Cluster,
+    cluster: &mut SimulatedCluster,
     options: &Options,
     progress: OnProgress<'_>,
 ) -> anyhow::Result<(Vec<Phase>, Vec<TrafficSample>)> {
@@ -51,7 +51,7 @@ pub(super) fn run(
         is_partitioned: false,
         controls_partitions: matches!(options.scenario, Scenario::Partition | Scenario::Reunion),
     };
-    let time = options.time();
+    let time = options.scenario_duration();
     match options.scenario {
         Scenario::Idle => run.advance(time),
         Scenario::Change => run.changes(time),
@@ -67,7 +67,7 @@ pub(super) fn run(
 }
 
 struct ScenarioRun<'a> {
-    cluster: &'a mut Cluster,
+    cluster: &'a mut SimulatedCluster,
     options: &'a Options,
     rng: Pcg64Mcg,
     progress: OnProgress<'a>,
@@ -250,11 +250,16 @@ impl ScenarioRun<'_> {
     }
 
     fn wait_for_agreement(&mut self, name: &'static str, limit: Duration) {
-        self.wait_until(name, limit, Cluster::has_converged);
+        self.wait_until(name, limit, SimulatedCluster::has_converged);
     }
 
     /// Waits for an event, and records the time it took.
-    fn wait_until(&mut self, name: &'static str, limit: Duration, done: impl Fn(&Cluster) -> bool) {
+    fn wait_until(
+        &mut self,
+        name: &'static str,
+        limit: Duration,
+        done: impl Fn(&SimulatedCluster) -> bool,
+    ) {
         let begin = self.cluster.elapsed();
         let mut outcome_s = None;
         while outcome_s.is_none() && self.cluster.elapsed() < begin + limit {
@@ -304,7 +309,7 @@ impl ScenarioRun<'_> {
         }
         let window = elapsed - std::mem::replace(&mut self.sampled, elapsed);
         let mut sent = self.cluster.take_sent_bytes();
-        let sample = TrafficSample::of_window(elapsed, window, &mut sent);
+        let sample = TrafficSample::from_window(elapsed, window, &mut sent);
         self.traffic.extend(sample);
     }
 }

@@ -23,8 +23,8 @@ pub fn text(report: &Report, colours: bool) -> String {
         text: String::new(),
         colours,
     };
-    table.line(Style::Heading, &report.settings.cluster());
-    table.line(Style::Plain, &report.settings.run());
+    table.line(Style::Heading, &report.settings.describe_cluster());
+    table.line(Style::Plain, &report.settings.describe_run());
     if let Some(spread) = &report.spread {
         table.spread(spread);
     }
@@ -74,7 +74,7 @@ impl Table {
         }
         let missing = units::count(spread.missing);
         let pairs = units::count(spread.heard + spread.missing);
-        let reach = spread.reach();
+        let reach = spread.describe_reach();
         let line = format!("  {reach}; {missing} of {pairs} arrivals missing");
         self.line(Style::bad_if(spread.missing > 0), &line);
         if let Some(slowest) = &spread.slowest_change {

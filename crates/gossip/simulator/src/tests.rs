@@ -15,7 +15,7 @@ use memberlist::sim::Faults;
 use rand::{RngExt, SeedableRng};
 use rand_pcg::Pcg64Mcg;
 
-use super::{audit::Audit, formation::*, *};
+use super::{audit::Audit, simulated_cluster::*, *};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Time to recover after the last fault: seeds are retried every 60 s.
@@ -24,7 +24,7 @@ const CALM: Duration = Duration::from_secs(150);
 const FULL_LOGS_MAX: usize = 3;
 
 struct FaultRun {
-    cluster: Cluster,
+    cluster: SimulatedCluster,
     rng: Pcg64Mcg,
     /// Stopped hosts.
     down: Vec<HostId>,
@@ -61,7 +61,7 @@ impl FaultRun {
             faults,
             ..settings(hosts, services, seed)
         };
-        let cluster = Cluster::with_settings(&settings, ahead).expect("valid settings");
+        let cluster = SimulatedCluster::with_settings(&settings, ahead).expect("valid settings");
         Self {
             cluster,
             rng,
@@ -177,8 +177,8 @@ fn settings(hosts: usize, services: usize, seed: u64) -> ClusterSettings {
 }
 
 /// A cluster without faults, with two services on each host.
-fn calm_cluster(hosts: usize) -> Cluster {
-    let mut cluster = Cluster::with_settings(&settings(hosts, 2, 1), |_| 0).unwrap();
+fn calm_cluster(hosts: usize) -> SimulatedCluster {
+    let mut cluster = SimulatedCluster::with_settings(&settings(hosts, 2, 1), |_| 0).unwrap();
     cluster.network.run_for(SECOND);
     cluster
 }
@@ -367,7 +367,7 @@ fn equal_seeds_give_equal_scenarios() {
 }
 
 /// Starts and stops this many instances on a host.
-fn deploy(cluster: &mut Cluster, host: HostId, first: usize, count: usize) {
+fn deploy(cluster: &mut SimulatedCluster, host: HostId, first: usize, count: usize) {
     let ids: Vec<String> = (first..first + count)
         .map(|number| instance_id(host, number))
         .collect();
@@ -389,7 +389,7 @@ fn dropped_tombstone_does_not_let_an_older_record_return() {
     const HOSTS: usize = 6;
     let mut cluster = calm_cluster(HOSTS);
     let stopped = instance_id(0, 1);
-    let status = |cluster: &Cluster, host: HostId| {
+    let status = |cluster: &SimulatedCluster, host: HostId| {
         let (_, host) = cluster.running().nth(host).expect("all run");
         let record = host.snapshot().service(&name(0), &stopped);
         record.map(|record| record.status)

@@ -13,7 +13,7 @@ pub(super) fn count(number: u64) -> String {
 
 /// Formats a count with its noun in singular or plural: `1 host`, `2 hosts`.
 pub(super) fn counted(number: usize, noun: &str) -> String {
-    sys::text::counted(count(number as u64), noun)
+    sys::text::pluralize(count(number as u64), noun)
 }
 
 /// Formats a duration in seconds: `0.3 ms`, `212 ms`, `1.21 s`, `10.5 min`, `2.08 h`.

@@ -13,7 +13,7 @@ struct PendingChange {
     number: usize,
     stamp: Timestamp,
     /// For each host, whether the change has yet to reach it.
-    awaited: Vec<bool>,
+    pending_hosts: Vec<bool>,
     /// Number of hosts that the change has yet to reach.
     missing: usize,
 }
@@ -43,7 +43,7 @@ impl SpreadWatch {
     /// Expects this record, just written by its own host, to reach each host whose entry in `awaited` is `true`.
     /// Changes beyond the recorder's limit are not watched.
     pub(super) fn expect(&mut self, record: &Service, awaited: Vec<bool>, at: Duration) {
-        let Some(number) = self.recorder.changed(at) else {
+        let Some(number) = self.recorder.record_change(at) else {
             return;
         };
         let key = (record.hostname.clone(), record.id.clone());
@@ -51,7 +51,7 @@ impl SpreadWatch {
             number,
             stamp: record.updated,
             missing: awaited.iter().filter(|awaited| **awaited).count(),
-            awaited,
+            pending_hosts: awaited,
         });
     }
 
@@ -65,9 +65,9 @@ impl SpreadWatch {
             return;
         };
         changes.retain_mut(|change| {
-            if record.updated >= change.stamp && std::mem::take(&mut change.awaited[host]) {
+            if record.updated >= change.stamp && std::mem::take(&mut change.pending_hosts[host]) {
                 change.missing -= 1;
-                self.recorder.heard(change.number, at);
+                self.recorder.record_arrival(change.number, at);
             }
             change.missing > 0
         });

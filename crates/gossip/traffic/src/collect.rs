@@ -5,16 +5,16 @@ use std::time::{Duration, SystemTime};
 use catalog::{DepartedHost, Departure, Snapshot, Timestamp};
 use cluster_state::{
     member_meta::{self, Kind},
-    peer_query::{self, Topic},
+    peer_query::{self, QueryTopic},
 };
 use memberlist::{Handle, JoinError, JoinErrorKind, Member};
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
 use sys::task::blocking;
 
-use crate::{HostTraffic, Question, TrafficSummary, report::HostReport};
+use crate::{HostTraffic, TrafficQuery, TrafficSummary, report::HostReport};
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum time between two summaries: overall, and per host. A query takes less than 0.5 ms of CPU
 /// time.
 const REFRESH_MIN: Duration = Duration::from_secs(2);
@@ -23,21 +23,21 @@ const REFRESH_PER_HOST: Duration = Duration::from_millis(40);
 /// smaller than the responses.
 const BYTES_PER_SECOND_MAX: f64 = 50_000.0;
 /// Bytes on the wire for one query, excluding its response.
-const QUESTION_BYTES: usize = 1000;
+const QUERY_BYTES: usize = 1000;
 
 /// Members with their responses.
-pub(crate) type Peers = Vec<(Member, Result<Box<RawValue>, JoinError>)>;
+pub(crate) type PeerResponses = Vec<(Member, Result<Box<RawValue>, JoinError>)>;
 
-/// A traffic query to another agent. Its JSON key selects the [`Topic`].
+/// A traffic query to another agent. Its JSON key selects the [`QueryTopic`].
 #[derive(Debug, Serialize, Deserialize)]
-pub struct PeerQuestion {
-    traffic: Question,
+pub struct PeerTrafficQuery {
+    traffic: TrafficQuery,
 }
 
-impl peer_query::Question for PeerQuestion {
-    const TOPIC: Topic = Topic::Traffic;
-    const TIMEOUT: Duration = ANSWER_TIMEOUT;
-    type Answer = Box<RawValue>;
+impl peer_query::PeerQuery for PeerTrafficQuery {
+    const TOPIC: QueryTopic = QueryTopic::Traffic;
+    const TIMEOUT: Duration = RESPONSE_TIMEOUT;
+    type Response = Box<RawValue>;
 }
 
 /// Reader of the calls of all hosts.
@@ -51,8 +51,8 @@ pub struct ClusterTraffic {
 
 impl HostTraffic {
     /// Responds to another agent's traffic query.
-    pub async fn answer(&self, question: PeerQuestion) -> Option<Box<RawValue>> {
-        let mut report = self.hour().await.report(&question.traffic);
+    pub async fn respond(&self, question: PeerTrafficQuery) -> Option<Box<RawValue>> {
+        let mut report = self.last_hour().await.report(&question.traffic);
         report.guests = self.guests();
         to_raw_value(&report).ok()
     }
@@ -60,19 +60,19 @@ impl HostTraffic {
 
 impl ClusterTraffic {
     /// Asks all agents on behalf of the host of this snapshot. Hosts that cannot be asked are listed as missing.
-    pub async fn summary(&self, snapshot: &Snapshot, question: Question) -> TrafficSummary {
+    pub async fn summary(&self, snapshot: &Snapshot, question: TrafficQuery) -> TrafficSummary {
         let host = snapshot.hostname.to_string();
         let departed = snapshot.departed.clone();
-        let (hour, peers) = tokio::join!(self.own.hour(), self.ask(&host, &question));
+        let (hour, peers) = tokio::join!(self.own.last_hour(), self.ask(&host, &question));
         let (question, peers) = self.follow_up(&host, &hour, question, peers).await;
         let guests = self.own.guests();
         blocking(move || {
             let mut own = hour.report(&question);
             own.guests = guests;
-            let refresh = refresh(peers.len(), transferred_bytes(&own, &peers));
+            let refresh = refresh_interval(peers.len(), transferred_bytes(&own, &peers));
             let mut answers = Vec::with_capacity(peers.len() + 1);
             for (member, answer) in peers {
-                answers.push((member.name, read(answer)));
+                answers.push((member.name, decode_response(answer)));
             }
             answers.push((host, Ok(own)));
             let now = Timestamp::from(SystemTime::now());
@@ -82,17 +82,17 @@ impl ClusterTraffic {
                 if answers.iter().any(|(name, _)| *name == host.name) {
                     continue;
                 }
-                if let Some(reason) = absence(host, window_start) {
+                if let Some(reason) = absence_reason(host, window_start) {
                     answers.push((host.name.clone(), Err(reason.to_owned())));
                 }
             }
-            TrafficSummary::of(now, question.window_seconds, refresh, &answers)
+            TrafficSummary::from_responses(now, question.window_seconds, refresh, &answers)
         })
         .await
     }
 
     /// Queries all other members, except those that run other software such as Serf.
-    async fn ask(&self, from: &str, question: &Question) -> Peers {
+    async fn ask(&self, from: &str, question: &TrafficQuery) -> PeerResponses {
         let mut members = self
             .gossip
             .as_ref()
@@ -108,19 +108,22 @@ impl ClusterTraffic {
     pub(crate) async fn ask_members(
         &self,
         from: &str,
-        question: &Question,
+        question: &TrafficQuery,
         members: Vec<Member>,
-    ) -> Peers {
+    ) -> PeerResponses {
         let traffic = question.clone();
         match &self.gossip {
-            Some(gossip) => peer_query::ask(gossip, from, members, &PeerQuestion { traffic }).await,
+            Some(gossip) => {
+                peer_query::query_members(gossip, from, members, &PeerTrafficQuery { traffic })
+                    .await
+            }
             None => Vec::new(),
         }
     }
 }
 
 /// Returns why the calls of a former member are missing; `None` if it cannot have made any in the window.
-fn absence(host: &DepartedHost, window_start: Timestamp) -> Option<&'static str> {
+fn absence_reason(host: &DepartedHost, window_start: Timestamp) -> Option<&'static str> {
     match host.departure {
         _ if host.kind == Some(Kind::Foreign) => None,
         // Its proxy may still serve clients, without an agent or behind a partition.
@@ -132,7 +135,7 @@ fn absence(host: &DepartedHost, window_start: Timestamp) -> Option<&'static str>
     }
 }
 
-fn read(answer: Result<Box<RawValue>, JoinError>) -> Result<HostReport, String> {
+fn decode_response(answer: Result<Box<RawValue>, JoinError>) -> Result<HostReport, String> {
     let answer = answer.map_err(|error| match error.kind {
         JoinErrorKind::Unsupported => "its agent does not count traffic".to_owned(),
         _ => error.reason,
@@ -141,17 +144,15 @@ fn read(answer: Result<Box<RawValue>, JoinError>) -> Result<HostReport, String> 
 }
 
 /// Returns the bytes that one summary costs the network.
-fn transferred_bytes(own: &HostReport, peers: &Peers) -> usize {
+fn transferred_bytes(own: &HostReport, peers: &PeerResponses) -> usize {
     let answers = peers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
-    let of_peers: usize = answers
-        .map(|answer| answer.get().len() + QUESTION_BYTES)
-        .sum();
+    let of_peers: usize = answers.map(|answer| answer.get().len() + QUERY_BYTES).sum();
     // This host's report is part of the summary, which is sent to the web page at the same rate.
     of_peers + sys::json::encode(own).len()
 }
 
 /// Returns a refresh interval that keeps summaries cheap, however large the cluster is.
-fn refresh(peers: usize, bytes: usize) -> Duration {
+fn refresh_interval(peers: usize, bytes: usize) -> Duration {
     let for_processor = REFRESH_PER_HOST.mul_f64(peers as f64);
     let for_network = Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MAX);
     REFRESH_MIN.max(for_processor).max(for_network)
@@ -163,7 +164,7 @@ mod tests {
 
     #[test]
     fn large_clusters_refresh_less_often() {
-        let seconds = |peers, bytes| refresh(peers, bytes).as_secs_f64();
+        let seconds = |peers, bytes| refresh_interval(peers, bytes).as_secs_f64();
         assert_eq!(seconds(9, 60_000), 2.0);
         assert_eq!(seconds(100, 110_000), 4.0);
         assert_eq!(seconds(100, 1_000_000), 20.0);
@@ -193,7 +194,7 @@ mod tests {
                 last_heard: Some(time(at)),
                 instances: Vec::new(),
             };
-            assert_eq!(absence(&host, time(100)), expected, "{host:?}");
+            assert_eq!(absence_reason(&host, time(100)), expected, "{host:?}");
         }
     }
 
@@ -202,7 +203,7 @@ mod tests {
         let traffic = HostTraffic::default();
         let question = r#"{"traffic":{"window_seconds":18446744073709551615,"later":1}}"#;
         let question = serde_json::from_str(question).unwrap();
-        let answer = traffic.answer(question).await.unwrap();
+        let answer = traffic.respond(question).await.unwrap();
         assert_eq!(
             answer.get(),
             r#"{"seconds":0.0,"trouble":null,"services":[]}"#
@@ -211,8 +212,8 @@ mod tests {
 
     #[test]
     fn messages_of_released_versions_survive() {
-        use sys::released::{assert_messages_survive, gossip};
-        assert_messages_survive::<PeerQuestion>(gossip("traffic-question"));
+        use sys::release_fixtures::{assert_messages_survive, gossip};
+        assert_messages_survive::<PeerTrafficQuery>(gossip("traffic-question"));
         assert_messages_survive::<HostReport>(gossip("traffic-answer"));
     }
 }

@@ -9,7 +9,8 @@ use std::collections::BTreeSet;
 use memberlist::Member;
 
 use crate::{
-    ClusterTraffic, Question, collect::Peers, hour::Hour, report::HostReport, table::ServiceRow,
+    ClusterTraffic, TrafficQuery, collect::PeerResponses, hour::TrafficHistory, report::HostReport,
+    table::ServiceRow,
 };
 
 impl ClusterTraffic {
@@ -18,16 +19,16 @@ impl ClusterTraffic {
     pub(crate) async fn follow_up(
         &self,
         from: &str,
-        hour: &Hour,
-        question: Question,
-        peers: Peers,
-    ) -> (Question, Peers) {
+        hour: &TrafficHistory,
+        question: TrafficQuery,
+        peers: PeerResponses,
+    ) -> (TrafficQuery, PeerResponses) {
         if question.service.is_some() {
             return (question, peers);
         }
         let hour = hour.clone();
         let planning = sys::task::blocking(move || {
-            let (question, members) = plan(&hour, question, &peers);
+            let (question, members) = plan_follow_up(&hour, question, &peers);
             (question, members, peers)
         });
         let (question, members, mut peers) = planning.await;
@@ -42,7 +43,11 @@ impl ClusterTraffic {
 }
 
 /// Returns the follow-up query and the members to send it to.
-fn plan(hour: &Hour, mut question: Question, peers: &Peers) -> (Question, Vec<Member>) {
+fn plan_follow_up(
+    hour: &TrafficHistory,
+    mut question: TrafficQuery,
+    peers: &PeerResponses,
+) -> (TrafficQuery, Vec<Member>) {
     let reports = Vec::from_iter(peers.iter().filter_map(|(member, answer)| {
         let report: HostReport = sys::json::decode(answer.as_ref().ok()?.get()).ok()?;
         Some((member, report.services))
@@ -58,6 +63,6 @@ fn plan(hour: &Hour, mut question: Question, peers: &Peers) -> (Question, Vec<Me
     (question, members)
 }
 
-fn lacks_instances(row: &ServiceRow, question: &Question) -> bool {
+fn lacks_instances(row: &ServiceRow, question: &TrafficQuery) -> bool {
     !row.callers.is_empty() && !row.has_errors() && question.instances_of.contains(&row.name)
 }

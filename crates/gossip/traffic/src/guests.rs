@@ -15,7 +15,7 @@ use sys::lock;
 
 use crate::{
     hour::Sample,
-    table::{CallerKind, CallerRow, Table},
+    table::{CallerKind, CallerRow, TrafficTable},
 };
 
 /// Calls of a guest to one service. Keys may be added, but never changed.
@@ -33,7 +33,7 @@ pub struct GuestCalls {
 }
 
 /// Builds a guest's report from one sample of its proxy.
-pub(crate) fn report_of(sample: &Sample) -> Vec<GuestCalls> {
+pub(crate) fn report_from_sample(sample: &Sample) -> Vec<GuestCalls> {
     let mut both = sample.calls.clone();
     both.add(sample.open.rows());
     let count = |sum: u64| u32::try_from(sum).unwrap_or(u32::MAX);
@@ -49,15 +49,15 @@ pub(crate) fn report_of(sample: &Sample) -> Vec<GuestCalls> {
 
 /// The guest reports that a member has received.
 #[derive(Debug, Default)]
-pub(crate) struct Reports {
+pub(crate) struct GuestReports {
     /// Reported calls that have not been added to a sample yet.
-    calls: Table,
+    calls: TrafficTable,
     /// Name and open connections of each connected guest, by the number of its [`GuestTraffic`].
-    connected: BTreeMap<u64, (String, Table)>,
+    connected: BTreeMap<u64, (String, TrafficTable)>,
     next_number: u64,
 }
 
-impl Reports {
+impl GuestReports {
     /// Moves the reported calls into a sample.
     pub(crate) fn add_to(&mut self, sample: &mut Sample) {
         sample.calls.add(std::mem::take(&mut self.calls).rows());
@@ -76,18 +76,18 @@ impl Reports {
 /// Receiver of the reports of one guest. Its connections count as closed when this is dropped.
 #[derive(Debug)]
 pub struct GuestTraffic {
-    reports: Arc<Mutex<Reports>>,
+    reports: Arc<Mutex<GuestReports>>,
     number: u64,
     name: String,
 }
 
 impl GuestTraffic {
-    pub(crate) fn new(reports: Arc<Mutex<Reports>>, name: String) -> Self {
+    pub(crate) fn new(reports: Arc<Mutex<GuestReports>>, name: String) -> Self {
         let mut all = lock(&reports);
         let number = all.next_number;
         all.next_number += 1;
         all.connected
-            .insert(number, (name.clone(), Table::default()));
+            .insert(number, (name.clone(), TrafficTable::default()));
         drop(all);
         Self {
             reports,
@@ -106,7 +106,7 @@ impl GuestTraffic {
             errors: 0,
             open: open.into(),
         };
-        let (mut all, mut open) = (lock(&self.reports), Table::default());
+        let (mut all, mut open) = (lock(&self.reports), TrafficTable::default());
         for calls in report {
             if calls.total > 0 {
                 let row = all.calls.row(&calls.service, calls.unit);
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn calls_count_once_and_open_connections_while_the_guest_lasts() {
-        let reports = Arc::<Mutex<Reports>>::default();
+        let reports = Arc::<Mutex<GuestReports>>::default();
         let read = || {
             let mut sample = Sample::default();
             lock(&reports).add_to(&mut sample);
@@ -151,12 +151,12 @@ mod tests {
         guest.add(&[calls(3, 1)]);
         guest.add(&[calls(4, 2)]);
         let first = read();
-        assert_eq!(report_of(&first), [calls(7, 2)]);
+        assert_eq!(report_from_sample(&first), [calls(7, 2)]);
         let row = &first.calls.rows()[0];
         assert_eq!((&*row.callers[0].name, row.unobserved), ("guest-a", 7));
-        assert_eq!(report_of(&read()), [calls(0, 2)]);
+        assert_eq!(report_from_sample(&read()), [calls(0, 2)]);
         drop(guest);
-        assert_eq!(report_of(&read()), []);
+        assert_eq!(report_from_sample(&read()), []);
         assert_eq!(lock(&reports).names(), [""; 0]);
     }
 }

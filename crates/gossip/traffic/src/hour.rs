@@ -5,8 +5,8 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 use crate::{
-    report::{CURVE_STEP, CURVE_STEPS, HostReport, Question, significant},
-    table::{ServiceRow, Table},
+    report::{CURVE_STEP, CURVE_STEPS, HostReport, TrafficQuery, round_significant},
+    table::{ServiceRow, TrafficTable},
 };
 
 /// Maximum memory of the slices. Beyond it, the oldest ones are dropped early.
@@ -24,13 +24,13 @@ const RESOLUTIONS: [(Duration, Duration); 3] = [
 
 /// The last hour of one host's calls, as time slices. Clones share the tables.
 #[derive(Debug, Clone)]
-pub(crate) struct Hour {
+pub(crate) struct TrafficHistory {
     /// Contiguous time slices, oldest first.
     slices: VecDeque<Slice>,
     /// Time of the last sample.
     pub(crate) end: Instant,
     /// Gauges from the last sample: open connections, overdue requests and closed ports.
-    open: Arc<Table>,
+    open: Arc<TrafficTable>,
     /// Why a data plane could not be read for the last sample.
     pub(crate) trouble: Option<String>,
 }
@@ -38,7 +38,7 @@ pub(crate) struct Hour {
 #[derive(Debug, Clone)]
 struct Slice {
     length: Duration,
-    calls: Arc<Table>,
+    calls: Arc<TrafficTable>,
     bytes: usize,
     /// The part of `bytes` used by per-instance stats; `None` if those were dropped.
     instance_bytes: Option<usize>,
@@ -48,13 +48,13 @@ struct Slice {
 #[derive(Debug, Default)]
 pub(crate) struct Sample {
     /// Calls since the previous sample, without open connections.
-    pub(crate) calls: Table,
-    pub(crate) open: Table,
+    pub(crate) calls: TrafficTable,
+    pub(crate) open: TrafficTable,
     pub(crate) trouble: Option<String>,
 }
 
 impl Slice {
-    fn new(length: Duration, calls: &Table) -> Self {
+    fn new(length: Duration, calls: &TrafficTable) -> Self {
         // A clone has no spare capacity.
         let calls = Arc::new(calls.clone());
         Self {
@@ -73,7 +73,7 @@ impl Slice {
     }
 }
 
-impl Hour {
+impl TrafficHistory {
     pub(crate) fn new(start: Instant) -> Self {
         Self {
             slices: VecDeque::new(),
@@ -124,11 +124,11 @@ impl Hour {
     }
 
     /// Returns the calls of the slices that lie mostly in the window, and of the newest one in any case.
-    pub(crate) fn report(&self, question: &Question) -> HostReport {
+    pub(crate) fn report(&self, question: &TrafficQuery) -> HostReport {
         let window = Duration::from_secs(question.window_seconds);
         let service = question.service.as_ref();
         let is_wanted = |row: &&ServiceRow| service.is_none_or(|name| *name == row.name);
-        let (mut table, mut observed) = (Table::default(), Duration::ZERO);
+        let (mut table, mut observed) = (TrafficTable::default(), Duration::ZERO);
         let mut without_instances = Duration::ZERO;
         table.add(self.open.rows().iter().filter(is_wanted));
         for (age, slice) in self.newest_first() {
@@ -155,7 +155,7 @@ impl Hour {
         }
         let mut services = table.into_rows();
         for rate in services.iter_mut().flat_map(|row| &mut row.curve) {
-            *rate = significant(f64::from(*rate), 3) as f32;
+            *rate = round_significant(f64::from(*rate), 3) as f32;
         }
         HostReport {
             seconds: observed.as_secs_f64(),
@@ -196,7 +196,13 @@ mod tests {
     use crate::table::{CallerRow, InstanceRow};
 
     /// Records `total` calls of one caller to each service after `seconds`.
-    fn record(hour: &mut Hour, seconds: f64, services: &[String], caller: &str, total: u64) {
+    fn record(
+        hour: &mut TrafficHistory,
+        seconds: f64,
+        services: &[String],
+        caller: &str,
+        total: u64,
+    ) {
         let mut sample = Sample::default();
         for service in services {
             sample.calls.row(service, Unit::Requests).add(&CallerRow {
@@ -208,13 +214,13 @@ mod tests {
         hour.record(hour.end + Duration::from_secs_f64(seconds), sample);
     }
 
-    fn report(hour: &Hour, window_seconds: u64) -> HostReport {
-        hour.report(&Question::new(window_seconds, None))
+    fn report(hour: &TrafficHistory, window_seconds: u64) -> HostReport {
+        hour.report(&TrafficQuery::new(window_seconds, None))
     }
 
     #[test]
     fn steady_rate_is_exact_after_a_day_of_irregular_readings() {
-        let (mut hour, web) = (Hour::new(Instant::now()), ["web".to_owned()]);
+        let (mut hour, web) = (TrafficHistory::new(Instant::now()), ["web".to_owned()]);
         for tenths in [100_u32, 101, 20, 1, 21, 100, 3].repeat(2500) {
             let (seconds, total) = (f64::from(tenths) / 10.0, u64::from(tenths) * 10);
             record(&mut hour, seconds, &web, "shop", total);
@@ -231,7 +237,7 @@ mod tests {
 
     #[test]
     fn call_expires_from_the_curve_then_from_the_callers() {
-        let mut hour = Hour::new(Instant::now());
+        let mut hour = TrafficHistory::new(Instant::now());
         record(&mut hour, 10.0, &["db".to_owned()], "backup", 1);
         let mut after_minutes = |minutes: usize, window| {
             (0..6 * minutes).for_each(|_| record(&mut hour, 10.0, &[], "", 0));
@@ -249,7 +255,7 @@ mod tests {
 
     #[test]
     fn many_instances_shorten_only_their_own_time() {
-        let mut hour = Hour::new(Instant::now());
+        let mut hour = TrafficHistory::new(Instant::now());
         for _ in 0..60 {
             let mut sample = Sample::default();
             let row = sample.calls.row("web", Unit::Requests);
@@ -261,7 +267,7 @@ mod tests {
             hour.record(hour.end + Duration::from_secs(10), sample);
         }
         assert_eq!(report(&hour, 600).services[0].instances, []);
-        let report = hour.report(&Question::new(600, Some("web".to_owned())));
+        let report = hour.report(&TrafficQuery::new(600, Some("web".to_owned())));
         let seconds = report.instance_seconds.unwrap();
         assert!(seconds < 400.0 && report.seconds == 600.0, "{seconds}");
         assert_eq!(report.services[0].instances[0].total as f64, seconds / 10.0);
@@ -269,7 +275,7 @@ mod tests {
 
     #[test]
     fn memory_limit_shortens_the_observed_time() {
-        let mut hour = Hour::new(Instant::now());
+        let mut hour = TrafficHistory::new(Instant::now());
         let services = Vec::from_iter((0..300).map(|number| format!("{number:01000}")));
         for job in 0..120 {
             record(&mut hour, 10.0, &services, &format!("{job:01000}"), 1);

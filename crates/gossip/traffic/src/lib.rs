@@ -29,10 +29,10 @@ pub use self::{
     collect::ClusterTraffic,
     guests::{GuestCalls, GuestTraffic},
     recorder::{HostTraffic, Recorder},
-    report::{Question, WINDOWS},
+    report::{TrafficQuery, WINDOWS},
     summary::{
         CallerTraffic, InstanceTraffic, ServiceTraffic, TrafficHost, TrafficSummary, VersionTraffic,
     },
     table::CallerKind,
-    totals::Total,
+    totals::ServiceTotals,
 };

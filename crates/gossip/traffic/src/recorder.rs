@@ -7,9 +7,9 @@ use std::{
 };
 
 use catalog::Snapshot;
-use discovery::{Containers, Origin, Sources};
+use discovery::{CallerIndex, CallerKey, Sources};
 use proxy::{
-    calls::{Calls, Histogram, InstanceCalls, Reading, Source, Unit, Unseen},
+    calls::{Calls, Histogram, InstanceCalls, ReadingContext, Source, UndetectableErrors, Unit},
     plane::Reports,
 };
 use routes::{Routes, View};
@@ -21,9 +21,9 @@ use tokio::{
 
 use crate::{
     guests::{self, GuestCalls, GuestTraffic},
-    hour::{Hour, Sample},
+    hour::{Sample, TrafficHistory},
     table::{CallerKind, CallerRow, InstanceRow},
-    totals::{Total, Totals},
+    totals::{ServiceTotals, Totals},
 };
 
 /// Bounds on the interval between two unrequested samples. Within them, the interval is chosen so
@@ -33,21 +33,21 @@ const INTERVAL_MAX: Duration = Duration::from_secs(60);
 const INTERVAL_FACTOR: u32 = 100;
 /// Minimum time between two samples taken for queries. Such sampling takes at most a fifth of the
 /// time.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_FACTOR: u32 = 5;
+const QUERY_INTERVAL_MIN: Duration = Duration::from_millis(100);
+const QUERY_INTERVAL_FACTOR: u32 = 5;
 /// Time for discovery to report a container that has already made its first call.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a query waits for a new sample.
-const READING_TIMEOUT: Duration = Duration::from_millis(1500);
+const SAMPLE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long a probe waits for a new sample; longer than the data planes' own timeouts.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Handle to this host's recorded traffic. Clones share the data.
 #[derive(Debug, Clone)]
 pub struct HostTraffic {
-    hour_tx: watch::Sender<Hour>,
+    hour_tx: watch::Sender<TrafficHistory>,
     totals: Arc<Mutex<Totals>>,
-    guests: Arc<Mutex<guests::Reports>>,
+    guests: Arc<Mutex<guests::GuestReports>>,
     /// Asks the recorder to take a sample.
     wanted: Arc<Notify>,
 }
@@ -68,7 +68,7 @@ pub struct Recorder {
 impl Default for HostTraffic {
     fn default() -> Self {
         Self {
-            hour_tx: watch::Sender::new(Hour::new(Instant::now())),
+            hour_tx: watch::Sender::new(TrafficHistory::new(Instant::now())),
             totals: Arc::default(),
             guests: Arc::default(),
             wanted: Arc::default(),
@@ -78,7 +78,7 @@ impl Default for HostTraffic {
 
 impl HostTraffic {
     /// Returns each service's counts up to the last sample, and requests a new sample.
-    pub fn totals(&self, routes: &Routes) -> BTreeMap<String, Total> {
+    pub fn totals(&self, routes: &Routes) -> BTreeMap<String, ServiceTotals> {
         self.refresh();
         let mut totals = lock(&self.totals).clone();
         totals.add_idle(routes);
@@ -91,7 +91,7 @@ impl HostTraffic {
     }
 
     /// Returns the receiver for the reports of the guest with this name.
-    pub fn of_guest(&self, name: String) -> GuestTraffic {
+    pub fn for_guest(&self, name: String) -> GuestTraffic {
         GuestTraffic::new(self.guests.clone(), name)
     }
 
@@ -106,17 +106,17 @@ impl HostTraffic {
     }
 
     /// Returns the last hour until now or, if the data planes are slow, until the last sample.
-    pub(crate) async fn hour(&self) -> Hour {
-        self.await_reading(READING_TIMEOUT).await;
+    pub(crate) async fn last_hour(&self) -> TrafficHistory {
+        self.wait_for_sample(SAMPLE_TIMEOUT).await;
         self.hour_tx.borrow().clone()
     }
 
     /// Samples the data planes now, so that a hung one is noticed.
     pub async fn probe(&self) {
-        self.await_reading(PROBE_TIMEOUT).await;
+        self.wait_for_sample(PROBE_TIMEOUT).await;
     }
 
-    async fn await_reading(&self, within: Duration) {
+    async fn wait_for_sample(&self, within: Duration) {
         let requested = Instant::now();
         let mut hour_rx = self.hour_tx.subscribe();
         self.refresh();
@@ -134,7 +134,7 @@ impl Recorder {
             let began = Instant::now();
             let view = self.views_rx.borrow().clone();
             let has_host_network = self.sources_rx.borrow().containers.has_host_network();
-            let reading = Reading {
+            let reading = ReadingContext {
                 routes: &view.routes,
                 has_host_network,
             };
@@ -148,21 +148,22 @@ impl Recorder {
             unnamed = unnamed_sources(&calls, &containers);
             let mut sample = Sample {
                 trouble,
-                ..sample(&calls, &containers, &view.catalog.hostname)
+                ..build_sample(&calls, &containers, &view.catalog.hostname)
             };
             for calls in readout.instances {
                 add_instance(&mut sample, calls, &newest.catalog);
             }
             lock(&traffic.guests).add_to(&mut sample);
             if let Some(member_tx) = &self.member_tx {
-                let _ = member_tx.try_send(guests::report_of(&sample));
+                let _ = member_tx.try_send(guests::report_from_sample(&sample));
             }
             traffic
                 .hour_tx
                 .send_modify(|hour| hour.record(began, sample));
             // The wait may last a minute, and must not keep old views in memory.
             drop((calls, view, newest));
-            self.pause(&traffic, began, took, has_host_network).await;
+            self.wait_until_next_sample(&traffic, began, took, has_host_network)
+                .await;
         }
     }
 
@@ -172,8 +173,8 @@ impl Recorder {
     async fn wait_for_names(
         &mut self,
         calls: &[Calls],
-        unnamed: &BTreeSet<Origin>,
-    ) -> Arc<Containers> {
+        unnamed: &BTreeSet<CallerKey>,
+    ) -> Arc<CallerIndex> {
         let named = self
             .sources_rx
             .wait_for(|sources| unnamed_sources(calls, &sources.containers).is_subset(unnamed));
@@ -183,7 +184,7 @@ impl Recorder {
     }
 
     /// Waits until the next sample is due. The other arguments describe the last one.
-    async fn pause(
+    async fn wait_until_next_sample(
         &mut self,
         traffic: &HostTraffic,
         began: Instant,
@@ -193,7 +194,7 @@ impl Recorder {
         let interval = (took * INTERVAL_FACTOR).clamp(INTERVAL_MIN, INTERVAL_MAX);
         let question = async {
             // A query that arrives during this sleep is not lost: `Notify` keeps one permit.
-            sleep_until(began + PAUSE_MIN.max(took * PAUSE_FACTOR)).await;
+            sleep_until(began + QUERY_INTERVAL_MIN.max(took * QUERY_INTERVAL_FACTOR)).await;
             traffic.wanted.notified().await;
         };
         let host_network_changed = async {
@@ -212,20 +213,20 @@ impl Recorder {
     }
 }
 
-fn name_of(source: Source, containers: &Containers) -> Option<&str> {
+fn name_of(source: Source, containers: &CallerIndex) -> Option<&str> {
     match source {
         Source::Address { ip, connected } => containers.name_at(ip, connected),
-        Source::ControlGroup(id) => containers.name_in(id),
+        Source::ControlGroup(id) => containers.name_by_cgroup(id),
         Source::Unknown | Source::Host => None,
     }
 }
 
-fn unnamed_sources(calls: &[Calls], containers: &Containers) -> BTreeSet<Origin> {
+fn unnamed_sources(calls: &[Calls], containers: &CallerIndex) -> BTreeSet<CallerKey> {
     let sources = calls.iter().map(|calls| calls.source);
     let unnamed = sources.filter(|source| name_of(*source, containers).is_none());
     let origins = unnamed.filter_map(|source| match source {
-        Source::Address { ip, .. } => Some(Origin::Address(ip)),
-        Source::ControlGroup(id) => Some(Origin::ControlGroup(id)),
+        Source::Address { ip, .. } => Some(CallerKey::Address(ip)),
+        Source::ControlGroup(id) => Some(CallerKey::ControlGroup(id)),
         Source::Unknown | Source::Host => None,
     });
     origins.collect()
@@ -241,7 +242,7 @@ fn idle_caller(kind: CallerKind, name: &str) -> CallerRow {
 
 /// Groups calls by service and caller: those since the last sample go into `calls`, the current
 /// state into `open`.
-fn sample(calls: &[Calls], containers: &Containers, host: &str) -> Sample {
+fn build_sample(calls: &[Calls], containers: &CallerIndex, host: &str) -> Sample {
     let mut sample = Sample::default();
     for calls in calls {
         let (kind, name) = match name_of(calls.source, containers) {
@@ -269,10 +270,10 @@ fn sample(calls: &[Calls], containers: &Containers, host: &str) -> Sample {
                 ..idle_caller(kind, name)
             });
             row.unseen.add(calls.unseen);
-            if calls.unseen == Unseen::KERNEL {
+            if calls.unseen == UndetectableErrors::KERNEL {
                 row.unobserved += calls.total;
             }
-        } else if calls.unseen != Unseen::NONE {
+        } else if calls.unseen != UndetectableErrors::NONE {
             // An open connection or a closed port may have errors that nothing counts.
             let row = sample.open.row(&calls.service, calls.unit);
             row.unseen.add(calls.unseen);
@@ -317,11 +318,11 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
     use futures_util::future::BoxFuture;
-    use proxy::{calls::Readout, plane::Counters};
+    use proxy::{calls::CallSample, plane::Counters};
     use tokio::time::sleep;
 
     use super::*;
-    use crate::Question;
+    use crate::TrafficQuery;
 
     /// A data plane with one call and one open connection at each reading.
     #[derive(Debug)]
@@ -331,7 +332,10 @@ mod tests {
     }
 
     impl Counters for Plane {
-        fn take_calls<'a>(&'a self, _: Reading<'a>) -> BoxFuture<'a, Result<Readout, String>> {
+        fn take_calls<'a>(
+            &'a self,
+            _: ReadingContext<'a>,
+        ) -> BoxFuture<'a, Result<CallSample, String>> {
             Box::pin(async {
                 sleep(self.takes).await;
                 self.readings.fetch_add(1, Relaxed);
@@ -343,9 +347,9 @@ mod tests {
                     open: 1,
                     ..Calls::default()
                 }];
-                Ok(Readout {
+                Ok(CallSample {
                     calls,
-                    ..Readout::default()
+                    ..CallSample::default()
                 })
             })
         }
@@ -376,7 +380,10 @@ mod tests {
         sleep(Duration::from_secs(95)).await;
         assert_eq!(readings.load(Relaxed), 10);
         let requested = Instant::now();
-        let report = traffic.hour().await.report(&Question::new(3600, None));
+        let report = traffic
+            .last_hour()
+            .await
+            .report(&TrafficQuery::new(3600, None));
         assert_eq!(
             (requested.elapsed(), report.seconds),
             (Duration::ZERO, 95.0)
@@ -399,8 +406,8 @@ mod tests {
         let began = Instant::now();
         while began.elapsed() < Duration::from_secs(600) {
             let requested = Instant::now();
-            traffic.hour().await;
-            assert!(requested.elapsed() <= READING_TIMEOUT);
+            traffic.last_hour().await;
+            assert!(requested.elapsed() <= SAMPLE_TIMEOUT);
         }
         assert_eq!(readings.load(Relaxed), 60);
     }

@@ -15,7 +15,7 @@ pub(crate) const CURVE_STEPS: usize = 30;
 
 /// Request for the calls of a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Question {
+pub struct TrafficQuery {
     /// Only calls within this many most recent seconds.
     pub window_seconds: u64,
     /// Only calls to this service.
@@ -26,7 +26,7 @@ pub struct Question {
     pub(crate) instances_of: BTreeSet<String>,
 }
 
-impl Question {
+impl TrafficQuery {
     /// Creates a request for the calls of the last seconds, to one service or to all.
     pub fn new(window_seconds: u64, service: Option<String>) -> Self {
         Self {
@@ -55,7 +55,7 @@ pub(crate) struct HostReport {
 }
 
 /// Rounds to a number of significant digits, which keeps the JSON short.
-pub(crate) fn significant(number: f64, digits: i32) -> f64 {
+pub(crate) fn round_significant(number: f64, digits: i32) -> f64 {
     if !number.is_normal() {
         return 0.0;
     }

@@ -11,8 +11,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    report::{CURVE_STEP, CURVE_STEPS, HostReport, significant},
-    table::{CallerKind, CallerRow, InstanceRow, ServiceRow, Table},
+    report::{CURVE_STEP, CURVE_STEPS, HostReport, round_significant},
+    table::{CallerKind, CallerRow, InstanceRow, ServiceRow, TrafficTable},
 };
 
 /// Minimum share and number of errors at which a service, version or instance counts as failing.
@@ -172,16 +172,16 @@ pub struct CallerTraffic {
 }
 
 /// Name of a host, with its report or the reason why there is none.
-pub(crate) type HostAnswer = (String, Result<HostReport, String>);
+pub(crate) type HostResponse = (String, Result<HostReport, String>);
 
 impl TrafficSummary {
-    pub(crate) fn of(
+    pub(crate) fn from_responses(
         at: Timestamp,
         window_seconds: u64,
         refresh: Duration,
-        answers: &[HostAnswer],
+        answers: &[HostResponse],
     ) -> Self {
-        let (mut table, mut rates) = (Table::default(), HashMap::new());
+        let (mut table, mut rates) = (TrafficTable::default(), HashMap::new());
         let mut instance_rates = HashMap::new();
         for report in answers.iter().flat_map(|(_, report)| report) {
             table.add(&report.services);
@@ -200,13 +200,13 @@ impl TrafficSummary {
         }
         let service = |row: &ServiceRow| {
             let rate = |caller: &CallerRow| rates[&(&*row.name, caller.kind, &*caller.name)];
-            let mut service = ServiceTraffic::of(row, rate);
+            let mut service = ServiceTraffic::from_row(row, rate);
             service.add_instances(&row.instances, |instance| {
                 instance_rates[&(&*row.name, instance.key())]
             });
             service
         };
-        let mut hosts = Vec::from_iter(answers.iter().map(TrafficHost::of));
+        let mut hosts = Vec::from_iter(answers.iter().map(TrafficHost::from_response));
         hosts.sort_by(|left, right| left.name.cmp(&right.name));
         Self {
             at,
@@ -220,7 +220,7 @@ impl TrafficSummary {
 }
 
 impl TrafficHost {
-    fn of((name, answer): &HostAnswer) -> Self {
+    fn from_response((name, answer): &HostResponse) -> Self {
         let empty = HostReport::default();
         let report = answer.as_ref().unwrap_or(&empty);
         let mut callers = report.services.iter().flat_map(|row| &row.callers);
@@ -244,31 +244,31 @@ impl TrafficHost {
 }
 
 impl ServiceTraffic {
-    fn of(row: &ServiceRow, rate: impl Fn(&CallerRow) -> f64) -> Self {
+    fn from_row(row: &ServiceRow, rate: impl Fn(&CallerRow) -> f64) -> Self {
         let (total, errors) = (
             row.sum(|caller| caller.total),
             row.sum(|caller| caller.errors),
         );
         // A response may be in the window while its request is not.
-        let share = |part: u64| significant((part as f64 / total as f64).min(1.0), 4);
+        let share = |part: u64| round_significant((part as f64 / total as f64).min(1.0), 4);
         let error_share = error_share(errors, total, row.unobserved);
         let mut callers = Vec::from_iter(row.callers.iter().map(|caller| CallerTraffic {
             kind: caller.kind,
             name: caller.name.clone(),
             guest: caller.guest,
             total: caller.total,
-            per_second: significant(rate(caller), 4),
+            per_second: round_significant(rate(caller), 4),
             errors: caller.errors,
             open: caller.open,
         }));
         callers.sort_by_key(|caller| std::cmp::Reverse((caller.total, caller.open)));
         let curve = row.curve.iter().chain(std::iter::repeat(&0.0));
-        let curve = curve.map(|rate| significant(f64::from(*rate), 3));
+        let curve = curve.map(|rate| round_significant(f64::from(*rate), 3));
         Self {
             name: row.name.clone(),
             unit: row.unit,
             total,
-            per_second: significant(row.callers.iter().map(rate).sum(), 4),
+            per_second: round_significant(row.callers.iter().map(rate).sum(), 4),
             errors,
             error_share,
             failing: is_failing(errors, error_share),
@@ -293,10 +293,11 @@ impl ServiceTraffic {
             let (sum, sum_of_rates) = versions.entry(&row.version).or_default();
             sum.add(row);
             *sum_of_rates += rate(row);
-            self.instances.push(InstanceTraffic::of(row, rate(row)));
+            self.instances
+                .push(InstanceTraffic::from_row(row, rate(row)));
         }
         for (version, (sum, rate)) in versions {
-            let all = InstanceTraffic::of(&sum, rate);
+            let all = InstanceTraffic::from_row(&sum, rate);
             self.versions.push(VersionTraffic {
                 version: version.to_owned(),
                 total: all.total,
@@ -312,14 +313,14 @@ impl ServiceTraffic {
 }
 
 impl InstanceTraffic {
-    fn of(row: &InstanceRow, rate: f64) -> Self {
+    fn from_row(row: &InstanceRow, rate: f64) -> Self {
         let error_share = error_share(row.errors, row.total, row.unobserved);
         Self {
             host: row.host.clone(),
             id: row.id.clone(),
             version: row.version.clone(),
             total: row.total,
-            per_second: significant(rate, 4),
+            per_second: round_significant(rate, 4),
             errors: row.errors,
             error_share,
             p50_ms: quantile_ms(&row.latency, 0.5),
@@ -334,7 +335,7 @@ impl InstanceTraffic {
 fn error_share(errors: u64, total: u64, unobserved: u64) -> Option<f64> {
     // A call may fail in the window although it began before.
     let observed = total.saturating_sub(unobserved).max(errors);
-    (observed > 0).then(|| significant(errors as f64 / observed as f64, 4))
+    (observed > 0).then(|| round_significant(errors as f64 / observed as f64, 4))
 }
 
 fn is_failing(errors: u64, share: Option<f64>) -> bool {
@@ -342,7 +343,10 @@ fn is_failing(errors: u64, share: Option<f64>) -> bool {
 }
 
 fn quantile_ms(latency: &Histogram, share: f64) -> Option<f64> {
-    Some(significant(latency.quantile(share)?.as_secs_f64() * 1e3, 3))
+    Some(round_significant(
+        latency.quantile(share)?.as_secs_f64() * 1e3,
+        3,
+    ))
 }
 
 #[cfg(test)]
@@ -355,7 +359,7 @@ mod tests {
             ((*host).to_owned(), report.map_err(str::to_owned))
         });
         let answers = Vec::from_iter(answers);
-        TrafficSummary::of(Timestamp::EPOCH, 60, Duration::ZERO, &answers)
+        TrafficSummary::from_responses(Timestamp::EPOCH, 60, Duration::ZERO, &answers)
     }
 
     #[test]

@@ -2,16 +2,16 @@
 //!
 //! The rows are also part of the responses between agents: keys may be added, but never changed.
 
-use proxy::calls::{Histogram, Unit, Unseen};
+use proxy::calls::{Histogram, UndetectableErrors, Unit};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Allocator overhead per heap block.
-const BLOCK_BYTES: usize = 24;
+const ALLOCATION_OVERHEAD_BYTES: usize = 24;
 
 /// Traffic rows, one per service, sorted by name.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Table(Vec<ServiceRow>);
+pub(crate) struct TrafficTable(Vec<ServiceRow>);
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -25,7 +25,7 @@ pub(crate) struct ServiceRow {
     pub(crate) curve: Vec<f32>,
     /// Errors that the data planes cannot see. Older agents do not send the key.
     #[serde(default = "unseen_by_older_agent")]
-    pub(crate) unseen: Unseen,
+    pub(crate) unseen: UndetectableErrors,
     /// Calls for which the data planes cannot see errors at all.
     #[serde(skip_serializing_if = "is_zero")]
     pub(crate) unobserved: u64,
@@ -52,8 +52,8 @@ pub(crate) struct InstanceRow {
     pub(crate) latency: Histogram,
 }
 
-fn unseen_by_older_agent() -> Unseen {
-    Unseen::OLDER_AGENT
+fn unseen_by_older_agent() -> UndetectableErrors {
+    UndetectableErrors::OLDER_AGENT
 }
 
 fn is_zero(count: &u64) -> bool {
@@ -101,7 +101,7 @@ pub enum CallerKind {
     Unknown,
 }
 
-impl Table {
+impl TrafficTable {
     pub(crate) fn rows(&self) -> &[ServiceRow] {
         &self.0
     }
@@ -153,18 +153,25 @@ impl Table {
         let instances = self.0.iter().flat_map(|row| &row.instances);
         let bytes = instances.map(|row| {
             let texts = row.host.capacity() + row.id.capacity() + row.version.capacity();
-            size_of::<InstanceRow>() + texts + row.latency.heap_bytes() + 5 * BLOCK_BYTES
+            size_of::<InstanceRow>()
+                + texts
+                + row.latency.heap_bytes()
+                + 5 * ALLOCATION_OVERHEAD_BYTES
         });
         bytes.sum()
     }
 
     /// Heap memory used by the table, in bytes.
     pub(crate) fn heap_bytes(&self) -> usize {
-        let text = |text: &String| text.capacity() + BLOCK_BYTES;
+        let text = |text: &String| text.capacity() + ALLOCATION_OVERHEAD_BYTES;
         let row = |row: &ServiceRow| {
             let names: usize = row.callers.iter().map(|caller| text(&caller.name)).sum();
             let callers = row.callers.capacity() * size_of::<CallerRow>();
-            text(&row.name) + names + callers + row.latency.heap_bytes() + 2 * BLOCK_BYTES
+            text(&row.name)
+                + names
+                + callers
+                + row.latency.heap_bytes()
+                + 2 * ALLOCATION_OVERHEAD_BYTES
         };
         self.0.capacity() * size_of::<ServiceRow>()
             + self.0.iter().map(row).sum::<usize>()

@@ -10,7 +10,7 @@ const SERVICES_MAX: usize = 10_000;
 
 /// Counts of one service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Total {
+pub struct ServiceTotals {
     /// Number of calls.
     pub calls: u64,
     /// Number of failed calls.
@@ -19,12 +19,12 @@ pub struct Total {
 
 /// Counts by the names of the services that have a port, open or closed.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Totals(pub(crate) BTreeMap<String, Total>);
+pub(crate) struct Totals(pub(crate) BTreeMap<String, ServiceTotals>);
 
 impl Totals {
     /// Adds a sample, and forgets the services that have neither an entry in it nor a route.
     pub(crate) fn record(&mut self, reading: &[Calls], routes: &Routes) {
-        let mut current: HashSet<_> = routed(routes).collect();
+        let mut current: HashSet<_> = routed_services(routes).collect();
         current.extend(reading.iter().map(|calls| calls.service.as_str()));
         self.0.retain(|name, _| current.contains(name.as_str()));
         for calls in reading {
@@ -38,20 +38,20 @@ impl Totals {
     /// Adds zero counts for services without calls. A metric series that started with its first
     /// error would not show it as an increase.
     pub(crate) fn add_idle(&mut self, routes: &Routes) {
-        for name in routed(routes) {
+        for name in routed_services(routes) {
             self.entry(name);
         }
     }
 
-    fn entry(&mut self, name: &str) -> Option<&mut Total> {
+    fn entry(&mut self, name: &str) -> Option<&mut ServiceTotals> {
         if !self.0.contains_key(name) && self.0.len() < SERVICES_MAX {
-            self.0.insert(name.to_owned(), Total::default());
+            self.0.insert(name.to_owned(), ServiceTotals::default());
         }
         self.0.get_mut(name)
     }
 }
 
-fn routed(routes: &Routes) -> impl Iterator<Item = &str> {
+fn routed_services(routes: &Routes) -> impl Iterator<Item = &str> {
     let all = routes.by_port.values().chain(routes.udp.values());
     let named = routes.named.keys().map(String::as_str);
     all.map(|route| route.service.as_str()).chain(named)
@@ -82,13 +82,13 @@ mod tests {
             .into(),
         );
         totals.add_idle(&routes);
-        assert_eq!(totals.0["web"], Total::default());
+        assert_eq!(totals.0["web"], ServiceTotals::default());
         totals.record(&failed, &routes);
         totals.record(&[], &routes);
         totals.record(&failed, &Routes::default());
         assert_eq!(
             totals.0["web"],
-            Total {
+            ServiceTotals {
                 calls: 4,
                 errors: 2
             }

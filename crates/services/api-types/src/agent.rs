@@ -29,7 +29,7 @@ pub struct AgentStatus {
 impl AgentStatus {
     /// Returns a warning that the catalog may be stale, if the agent receives no updates from the
     /// cluster.
-    pub fn staleness(&self) -> Option<Problem> {
+    pub fn staleness_warning(&self) -> Option<Problem> {
         let is_stale = self.awaited.iter().any(|part| part == View::CHANGES);
         is_stale.then(|| {
             Problem::warning("cluster", "this view of the cluster may be out of date")

@@ -62,7 +62,7 @@ pub struct HomeChange {
 
 impl Homes {
     /// Returns the home of a service.
-    pub fn of(&self, service: &str) -> Option<&Home> {
+    pub fn for_service(&self, service: &str) -> Option<&Home> {
         self.homes.iter().find(|home| home.service == service)
     }
 }

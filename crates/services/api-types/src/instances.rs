@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use catalog::{Access, Service, Snapshot, Status, Timestamp};
+use catalog::{PortAccess, Service, Snapshot, Status, Timestamp};
 use health::CheckStatus;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -110,9 +110,9 @@ impl From<&Service> for Instance {
                 service_port: port.service_port,
                 ip: port.ip.clone(),
                 private: match port.access {
-                    Access::Public => None,
-                    Access::Tunnel => Some(PrivateAccess::Tunnel),
-                    Access::Local => Some(PrivateAccess::Local),
+                    PortAccess::Public => None,
+                    PortAccess::Tunnel => Some(PrivateAccess::Tunnel),
+                    PortAccess::Local => Some(PrivateAccess::Local),
                 },
             });
         Self {
@@ -130,7 +130,7 @@ impl From<&Service> for Instance {
             ports: ports.collect(),
             sticky: service.traits.sticky().map(|sticky| sticky.to_string()),
             backup: service.traits.is_backup(),
-            closes: service.traits.closes(),
+            closes: service.traits.closes_connections(),
             project: service.project().map(|name| ProjectPart {
                 name: name.to_owned(),
                 services: service
@@ -153,7 +153,7 @@ pub fn mode_of(service: &Service) -> Mode {
 
 impl Instance {
     /// Converts a catalog record. `snapshot` determines whether its host is dead.
-    pub fn of(snapshot: &Snapshot, record: &Service) -> Self {
+    pub fn from_record(snapshot: &Snapshot, record: &Service) -> Self {
         Self {
             down: snapshot.is_down(record),
             ..record.into()
@@ -171,8 +171,8 @@ impl Instance {
     }
 
     /// Returns the instance's status as the CLI displays it.
-    pub fn shown_status(&self) -> &str {
-        self.status.shown(self.down)
+    pub fn display_status(&self) -> &str {
+        self.status.display_name(self.down)
     }
 
     /// Returns the instance's Compose service name, if it is part of a project.
@@ -288,4 +288,4 @@ pub struct Named {
 }
 
 /// Descriptions of failed health checks, keyed by host name and instance ID.
-pub type Failures = BTreeMap<(String, String), String>;
+pub type CheckFailures = BTreeMap<(String, String), String>;

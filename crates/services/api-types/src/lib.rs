@@ -7,8 +7,8 @@ mod commands;
 mod homes;
 mod instances;
 pub mod selection;
-mod words;
+mod string_enums;
 
 pub use discovery::docker::inventory::Inventories;
 
-pub use self::{agent::*, commands::*, homes::*, instances::*, words::*};
+pub use self::{agent::*, commands::*, homes::*, instances::*, string_enums::*};

@@ -20,14 +20,16 @@ pub fn short_id(word: &str) -> &str {
 
 /// Returns whether `word` is a prefix of the instance ID `id`, or a longer form of the same
 /// container ID.
-pub fn begins_id(word: &str, id: &str) -> bool {
+pub fn matches_id_prefix(word: &str, id: &str) -> bool {
     (word.chars().count() >= PREFIX_CHARS_MIN && id.starts_with(word)) || id == short_id(word)
 }
 
 /// Returns the instances with exactly this ID or, if there are none, those that match by
-/// [`begins_id`].
+/// [`matches_id_prefix`].
 pub fn by_id<'a>(id: &str, instances: &'a [Instance]) -> Vec<&'a Instance> {
-    let matching = instances.iter().filter(|other| begins_id(id, &other.id));
+    let matching = instances
+        .iter()
+        .filter(|other| matches_id_prefix(id, &other.id));
     let (exact, longer): (Vec<_>, _) = matching.partition(|other| other.id == id);
     if exact.is_empty() { longer } else { exact }
 }

@@ -1,8 +1,8 @@
 //! The settings `Sticky`, `SidecarBackup` and `OnUnhealthy`, which all sources have. Pure.
 
-use catalog::{Port, ProxyMode, Service, Sticky, Traits};
+use catalog::{Port, ProxyMode, Service, Sticky, Tags};
 
-use crate::{Remark, parse_switch};
+use crate::{Diagnostic, parse_bool};
 
 pub(crate) const STICKY: &str = "Sticky";
 pub(crate) const BACKUP: &str = "SidecarBackup";
@@ -21,7 +21,7 @@ const VALUE_CHARS_MAX: usize = 80;
 pub(crate) fn apply<'a>(
     service: &mut Service,
     value: impl Fn(&str) -> Option<&'a str>,
-) -> Vec<Remark> {
+) -> Vec<Diagnostic> {
     let mut mistakes = Vec::new();
     if !service.port_list().iter().any(Port::is_offered) {
         return mistakes;
@@ -29,15 +29,15 @@ pub(crate) fn apply<'a>(
     let value = |name: &str| value(name).unwrap_or_default().trim();
     for name in [STICKY, BACKUP, ON_UNHEALTHY] {
         let value = match value(name) {
-            "" if name == BACKUP && parse_switch(value(PLAIN_BACKUP)) == Some(true) => "true",
+            "" if name == BACKUP && parse_bool(value(PLAIN_BACKUP)) == Some(true) => "true",
             value => value,
         };
-        if let Err((expected, likely)) = set(&mut service.traits, name, value) {
+        if let Err((expected, likely)) = apply_setting(&mut service.traits, name, value) {
             let value = String::from_iter(value.chars().take(VALUE_CHARS_MAX));
-            let remark = Remark::new(format!("{name}={value:?} is not one of {expected}"));
+            let remark = Diagnostic::new(format!("{name}={value:?} is not one of {expected}"));
             mistakes.push(match likely {
-                Some(likely) => remark.set(name, likely),
-                None => remark.remove(name),
+                Some(likely) => remark.set_label(name, likely),
+                None => remark.remove_label(name),
             });
         }
     }
@@ -47,27 +47,27 @@ pub(crate) fn apply<'a>(
         let text = format!(
             "{STICKY}={sticky} has no effect in mode tcp; set ProxyMode=http, or {STICKY}=client"
         );
-        mistakes.push(Remark::new(text).set("ProxyMode", "http"));
+        mistakes.push(Diagnostic::new(text).set_label("ProxyMode", "http"));
     }
     mistakes
 }
 
 /// Applies one setting. On error, returns the valid values and the one that was probably meant.
-fn set(
-    traits: &mut Traits,
+fn apply_setting(
+    traits: &mut Tags,
     name: &str,
     value: &str,
 ) -> Result<(), (&'static str, Option<&'static str>)> {
     let is = |word: &str| value.eq_ignore_ascii_case(word);
     match name {
-        _ if value.is_empty() || parse_switch(value) == Some(false) => {}
+        _ if value.is_empty() || parse_bool(value) == Some(false) => {}
         STICKY => traits.set_sticky(
             &Sticky::parse(value)
                 .ok_or(("cookie, cookie:NAME, header:NAME, client", Some("cookie")))?,
         ),
-        BACKUP if parse_switch(value) == Some(true) => traits.set_backup(),
+        BACKUP if parse_bool(value) == Some(true) => traits.set_backup(),
         BACKUP => return Err(("true, false", None)),
-        _ if is("close") => traits.set_closing(),
+        _ if is("close") => traits.set_closes_connections(),
         _ if is("keep") => {}
         _ => return Err(("close, keep", Some("close"))),
     }

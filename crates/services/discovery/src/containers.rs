@@ -11,19 +11,19 @@ use std::{
 };
 
 /// How long finished leases are kept, and how many of them at most.
-const ENDED_TTL: Duration = Duration::from_secs(300);
-const ENDED_MAX: usize = 4096;
+const FINISHED_LEASE_TTL: Duration = Duration::from_secs(300);
+const FINISHED_LEASES_MAX: usize = 4096;
 
 /// Running and recently stopped containers, with or without a service of their own.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Containers {
-    leases: BTreeMap<Origin, Vec<Lease>>,
+pub struct CallerIndex {
+    leases: BTreeMap<CallerKey, Vec<Lease>>,
     pub(crate) has_host_network: bool,
 }
 
 /// Property of a connection that identifies a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Origin {
+pub enum CallerKey {
     Address(IpAddr),
     ControlGroup(u64),
 }
@@ -40,18 +40,18 @@ struct Lease {
 
 /// Current state of a running container.
 #[derive(Debug)]
-pub(crate) struct Running {
+pub(crate) struct RunningCaller {
     /// The container's service name.
     pub(crate) name: String,
-    pub(crate) origins: BTreeSet<Origin>,
+    pub(crate) origins: BTreeSet<CallerKey>,
     /// The earliest time at which the container can have acquired any new entry of `origins`.
     pub(crate) since: SystemTime,
 }
 
-impl Containers {
+impl CallerIndex {
     /// Returns the service name of the container that had this address at this time.
     pub fn name_at(&self, ip: IpAddr, time: SystemTime) -> Option<&str> {
-        let leases = self.leases.get(&Origin::Address(ip))?.iter();
+        let leases = self.leases.get(&CallerKey::Address(ip))?.iter();
         let covering = leases
             .filter(|lease| lease.since <= time && lease.until.is_none_or(|until| time <= until));
         // A lease's end time is exact, but its start time may be too early.
@@ -60,8 +60,8 @@ impl Containers {
     }
 
     /// Returns the service name of the container with this control group (version 2).
-    pub fn name_in(&self, control_group: u64) -> Option<&str> {
-        let leases = self.leases.get(&Origin::ControlGroup(control_group))?;
+    pub fn name_by_cgroup(&self, control_group: u64) -> Option<&str> {
+        let leases = self.leases.get(&CallerKey::ControlGroup(control_group))?;
         leases.last().map(|lease| lease.name.as_str())
     }
 
@@ -75,7 +75,7 @@ impl Containers {
     /// have exited. Returns whether anything changed.
     pub(crate) fn update(
         &mut self,
-        running: &BTreeMap<&str, Running>,
+        running: &BTreeMap<&str, RunningCaller>,
         is_complete: bool,
         now: SystemTime,
     ) -> bool {
@@ -115,7 +115,7 @@ impl Containers {
 
     /// Ends a container's leases at `time`, replacing any later end time that [`Self::update`] has
     /// recorded. Returns whether anything changed.
-    pub(crate) fn end(&mut self, id: &str, time: SystemTime) -> bool {
+    pub(crate) fn record_exit(&mut self, id: &str, time: SystemTime) -> bool {
         let leases = self.leases.values_mut().flatten();
         let mut is_changed = false;
         for lease in leases.filter(|lease| lease.container == id && lease.since <= time) {
@@ -138,8 +138,8 @@ impl Containers {
         let leases = self.leases.values().flatten();
         let mut ends: Vec<SystemTime> = leases.filter_map(|lease| lease.until).collect();
         ends.sort_unstable();
-        let surplus = ends.iter().rev().nth(ENDED_MAX).copied();
-        let last_expired = surplus.max(now.checked_sub(ENDED_TTL));
+        let surplus = ends.iter().rev().nth(FINISHED_LEASES_MAX).copied();
+        let last_expired = surplus.max(now.checked_sub(FINISHED_LEASE_TTL));
         let is_expired = |until: SystemTime| Some(until) <= last_expired;
         self.leases.retain(|_, leases| {
             leases.retain(|lease| !lease.until.is_some_and(is_expired));
@@ -162,10 +162,10 @@ mod tests {
     }
 
     /// A container with its name as its ID, the address [`IP`] and this control group.
-    fn running(name: &str, group: u64, since: u64) -> BTreeMap<&str, Running> {
-        let container = Running {
+    fn running(name: &str, group: u64, since: u64) -> BTreeMap<&str, RunningCaller> {
+        let container = RunningCaller {
             name: name.to_owned(),
-            origins: [Origin::Address(IP), Origin::ControlGroup(group)].into(),
+            origins: [CallerKey::Address(IP), CallerKey::ControlGroup(group)].into(),
             since: at(since),
         };
         [(name, container)].into()
@@ -173,49 +173,49 @@ mod tests {
 
     #[test]
     fn reused_address_has_the_name_of_its_holder_at_each_time() {
-        let mut containers = Containers::default();
+        let mut containers = CallerIndex::default();
         assert!(containers.update(&running("job", 7, 10), false, at(11)));
         assert!(!containers.update(&running("job", 7, 10), true, at(12)));
         // A listing shows the next container before the old one's exit event is read. The new
         // container was created long before it started.
         containers.update(&running("web", 8, 5), true, at(30));
-        assert!(containers.end("job", at(20)));
-        assert!(!containers.end("job", at(21)));
+        assert!(containers.record_exit("job", at(20)));
+        assert!(!containers.record_exit("job", at(21)));
         let names = [4, 15, 20, 21, 99].map(|time| containers.name_at(IP, at(time)));
         let [job, web] = ["job", "web"].map(Some);
         assert_eq!(names, [None, job, job, web, web]);
-        let names = [7, 8, 9].map(|group| containers.name_in(group));
+        let names = [7, 8, 9].map(|group| containers.name_by_cgroup(group));
         assert_eq!(names, [job, web, None]);
         assert!(containers.is_running("web") && !containers.is_running("job"));
     }
 
     #[test]
     fn address_has_no_name_between_two_holders() {
-        let mut containers = Containers::default();
+        let mut containers = CallerIndex::default();
         containers.update(&running("before", 7, 10), false, at(10));
-        containers.end("before", at(11));
+        containers.record_exit("before", at(11));
         containers.update(&running("after", 8, 13), false, at(13));
         assert_eq!(containers.name_at(IP, at(12)), None);
     }
 
     #[test]
     fn ended_leases_are_bounded_in_time_and_number() {
-        let mut containers = Containers::default();
+        let mut containers = CallerIndex::default();
         let mut many = running("web", 0, 0);
-        let groups = (1..ENDED_MAX as u64).map(Origin::ControlGroup);
+        let groups = (1..FINISHED_LEASES_MAX as u64).map(CallerKey::ControlGroup);
         many.get_mut("web").unwrap().origins.extend(groups);
         containers.update(&running("job", u64::MAX, 0), true, at(0));
         containers.update(&many, true, at(1));
         many.get_mut("web").unwrap().origins.clear();
         many.append(&mut running("db", 0, 2));
         containers.update(&many, true, at(2));
-        assert_eq!(containers.name_in(u64::MAX), None);
-        assert!(containers.leases.values().flatten().count() <= ENDED_MAX + 2);
+        assert_eq!(containers.name_by_cgroup(u64::MAX), None);
+        assert!(containers.leases.values().flatten().count() <= FINISHED_LEASES_MAX + 2);
 
-        containers.end("db", at(3));
+        containers.record_exit("db", at(3));
         containers.update(&BTreeMap::new(), true, at(4));
-        assert_eq!(containers.name_in(0), Some("db"));
-        assert!(containers.update(&BTreeMap::new(), true, at(3) + ENDED_TTL));
-        assert_eq!(containers, Containers::default());
+        assert_eq!(containers.name_by_cgroup(0), Some("db"));
+        assert!(containers.update(&BTreeMap::new(), true, at(3) + FINISHED_LEASE_TTL));
+        assert_eq!(containers, CallerIndex::default());
     }
 }

@@ -16,8 +16,8 @@ use std::{
 use catalog::{LocalHost, PrivateContainer, Protocol};
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::state_file::{Kind, StateDirectory, StateFile},
-    task::changed,
+    files::state_file::{RetentionPolicy, StateDirectory, StateFile},
+    task::changed_or_shutdown,
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -27,8 +27,8 @@ const FILE: StateFile = StateFile {
     version: 1,
     // About two hundred bytes for each container.
     bytes_max: 16 << 20,
-    kind: Kind::Plain,
-    loss: "unpublished ports are refused until Docker responds",
+    kind: RetentionPolicy::Plain,
+    loss_effect: "unpublished ports are refused until Docker responds",
 };
 
 /// The parts of [`LocalHost`] that can only be learned from the Docker daemon or from DNS.
@@ -77,13 +77,13 @@ pub fn load(directory: &StateDirectory) -> StoredContainers {
 }
 
 /// Saves the state to disk whenever it changes, until `shutdown`.
-pub async fn keep(
+pub async fn save_on_change(
     directory: StateDirectory,
     mut stored: StoredContainers,
     mut host_rx: watch::Receiver<LocalHost>,
     shutdown: CancellationToken,
 ) {
-    while changed(&mut host_rx, &shutdown).await {
+    while changed_or_shutdown(&mut host_rx, &shutdown).await {
         let differs = stored.update(&host_rx.borrow_and_update());
         if differs {
             directory.save_json(FILE, &stored).await;
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::released::assert_state_survives(FILE, |directory| {
+        sys::release_fixtures::assert_state_survives(FILE, |directory| {
             FILE.encode(&directory.load_json::<StoredContainers>(FILE).unwrap())
         });
     }

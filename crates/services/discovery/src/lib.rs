@@ -5,18 +5,18 @@ mod balancing;
 pub mod binding;
 mod containers;
 pub mod containers_file;
+mod diagnostic;
 pub mod docker;
 pub mod kubernetes;
-mod remark;
 pub mod static_file;
 mod status;
 mod supervise;
 
 pub use ::docker::EngineHealth;
-pub use containers::{Containers, Origin};
-pub use remark::{Edit, Guidance, Remark};
+pub use containers::{CallerIndex, CallerKey};
+pub use diagnostic::{ContainerEdit, Diagnostic, TroubleshootingHints};
 pub use status::{Remarked, SourceStatus, Sources, wall_clock};
-pub use supervise::{present, run};
+pub use supervise::{detect_available, run};
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -52,7 +52,7 @@ impl SourceName {
     }
 
     /// The component name under which the source's problems are reported.
-    pub fn part(self) -> &'static str {
+    pub fn component(self) -> &'static str {
         match self {
             Self::Docker => "docker",
             Self::Kubernetes => "pods",
@@ -101,7 +101,7 @@ pub struct Instance {
     /// The listening TCP sockets of a project's container, if the agent can see them.
     pub sockets: Vec<SocketAddr>,
     /// The network of a container that does not share that of the agent.
-    pub own_network: Option<OwnNetwork>,
+    pub own_network: Option<ContainerNetworkInfo>,
     /// Whether this is a container with no service name and no Sidecar labels. The user has not
     /// asked for it to be discovered, so no problems are reported about it.
     pub is_unlabelled: bool,
@@ -118,7 +118,7 @@ pub struct Instance {
     /// Name of a container.
     pub container_name: Option<String>,
     /// Troubleshooting hints to include in health check problems.
-    pub guidance: Guidance,
+    pub guidance: TroubleshootingHints,
 }
 
 impl Instance {
@@ -140,7 +140,7 @@ impl Instance {
             project: None,
             compose_service: None,
             container_name: None,
-            guidance: Guidance::default(),
+            guidance: TroubleshootingHints::default(),
         }
     }
 
@@ -166,7 +166,7 @@ impl Instance {
 
 /// A container's own network namespace, in which `localhost` is not the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OwnNetwork {
+pub struct ContainerNetworkInfo {
     /// Names by which other containers resolve the container, in lower case.
     pub names: Vec<String>,
     /// The container's addresses; empty if Docker lists none.
@@ -282,7 +282,7 @@ pub fn listener_url(ip: &str, port: u16) -> String {
 
 /// Parses a boolean label value (true/yes/1 or false/no/0), ignoring case; `None` for any other
 /// value.
-pub fn parse_switch(text: &str) -> Option<bool> {
+pub fn parse_bool(text: &str) -> Option<bool> {
     match text.trim().to_ascii_lowercase().as_str() {
         "true" | "yes" | "1" => Some(true),
         "false" | "no" | "0" => Some(false),

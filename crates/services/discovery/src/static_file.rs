@@ -5,11 +5,11 @@
 //! reads it at once. `schema` has the JSON's shape; its names and defaults are Go Sidecar's, except that an absent type
 //! means `tcp`, an absent mode `http`, and that identities are stable.
 
-mod dead_address;
 mod dns_name;
 mod dns_names;
+mod failover;
 mod former_addresses;
-mod own_name;
+mod own_hostname;
 mod port_tests;
 mod schema;
 
@@ -25,7 +25,7 @@ use std::{
 };
 
 use catalog::{HOST_PORTS_MAX, Port, Service, Timestamp};
-use problem::{Problem, Reporter, shell_word};
+use problem::{Problem, Reporter, shell_quote};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -45,7 +45,7 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 /// Maximum time for which a new DNS name delays the other services of the file.
 const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The key under which diagnostics about failed DNS lookups are reported.
-const DNS_REMARKS: &str = "DNS names";
+const DNS_DIAGNOSTICS_KEY: &str = "DNS names";
 
 /// Path of the file, and defaults for missing values.
 #[derive(Debug, Clone)]
@@ -123,7 +123,7 @@ impl StaticError {
             problem.fix("correct the file, which the agent reloads automatically; to test it");
         problem.run(format!(
             "sidecar static check {}",
-            shell_word(&path.to_string_lossy())
+            shell_quote(&path.to_string_lossy())
         ))
     }
 
@@ -157,7 +157,7 @@ pub fn parse(
 ) -> Result<StaticServices, StaticError> {
     let targets: Option<List<StaticTarget>> = sys::json::decode(text).map_err(|error| {
         let (line, column) = (error.line(), error.column());
-        let problem = user_file::without_value(&error.to_string());
+        let problem = user_file::redact_value(&error.to_string());
         let place = format!(" at line {line} column {column}");
         let problem = match problem.strip_suffix(&place).unwrap_or(&problem) {
             _ if text.trim().is_empty() => "the file is empty; write [] if it has no services",
@@ -194,7 +194,7 @@ pub fn parse(
             ));
         }
         if ids.insert(instance.service.id.clone()) {
-            content.remarks.extend(remarks_on(&instance.service));
+            content.remarks.extend(service_warnings(&instance.service));
             content.instances.push(instance);
         } else {
             content.remarks.push(format!("static service {name:?} is listed again with the same ports; the first entry is used"));
@@ -264,7 +264,7 @@ fn instance(target: StaticTarget, config: &StaticConfig, now: Timestamp) -> Inst
 
 /// Whether a record comes from a static file, including a previous agent's. A record with a
 /// resolved DNS name is not recognised; [`Instance::container_names`] identifies its target.
-pub fn is_target(record: &Service) -> bool {
+pub fn is_static_record(record: &Service) -> bool {
     record.id == stable_id(record)
 }
 
@@ -366,7 +366,7 @@ impl StaticFileWatcher {
                         watcher.retry();
                     }
                     let (problem, count) = (error.problem(&self.config.path), self.announced.len());
-                    self.reporter.lost(error.state(), problem, count, None);
+                    self.reporter.mark_lost(error.state(), problem, count, None);
                 }
             }
         }
@@ -381,7 +381,8 @@ impl StaticFileWatcher {
                 self.config.path.display().to_string(),
                 self.names.problems(),
             );
-            self.reporter.remark(DNS_REMARKS, &path, None, problems);
+            self.reporter
+                .set_diagnostics(DNS_DIAGNOSTICS_KEY, &path, None, problems);
             tokio::select! {
                 is_reload = &mut edit => return Ok(is_reload),
                 () = self.names.changed() => {}
@@ -437,9 +438,9 @@ impl StaticFileWatcher {
                 .fix(format!("correct {path}"))
         };
         let problems = content.remarks.into_iter().map(problem).collect();
-        self.reporter.remark(&path, &path, None, problems);
+        self.reporter.set_diagnostics(&path, &path, None, problems);
         self.announced = now;
-        self.reporter.following(self.announced.len());
+        self.reporter.mark_following(self.announced.len());
         Ok(())
     }
 
@@ -453,7 +454,7 @@ impl StaticFileWatcher {
 
 /// Returns warnings for an invalid proxy mode or address. These are not errors, because Go Sidecar
 /// accepts any text for them.
-fn remarks_on(service: &Service) -> Vec<String> {
+fn service_warnings(service: &Service) -> Vec<String> {
     let (name, mode) = (&service.name, &service.proxy_mode);
     let mut faults = Vec::new();
     if service.mode().is_none() {

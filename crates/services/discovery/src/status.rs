@@ -11,14 +11,14 @@ use std::{
 use problem::{Problem, Reporter};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use sys::text::{abridged, counted};
+use sys::text::{pluralize, truncate_list};
 use tokio::sync::watch;
 
-use crate::{Containers, Instance, SourceName};
+use crate::{CallerIndex, Instance, SourceName};
 
 /// Maximum number of diagnostics per subject (more are only counted), and of subjects with
 /// diagnostics.
-const REMARKS_MAX: usize = 32;
+const DIAGNOSTICS_MAX: usize = 32;
 const SUBJECTS_MAX: usize = 10_000;
 /// Maximum number of subjects per source whose problems are logged and registered, so that other
 /// components' problems still fit.
@@ -33,7 +33,7 @@ pub struct Sources {
     /// The status of each source that was started.
     pub sources: BTreeMap<SourceName, SourceStatus>,
     /// The Docker containers, indexed to identify callers.
-    pub containers: Arc<Containers>,
+    pub containers: Arc<CallerIndex>,
     /// Diagnostics by source and by a key that survives renaming the subject.
     remarks: BTreeMap<(SourceName, String), Remarked>,
     /// The IDs of the announced containers by name, and the names and IDs of former ones, latest
@@ -46,7 +46,7 @@ pub struct Sources {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "Source")]
 pub struct SourceStatus {
-    /// One stable word, for programs: `listing`, `following`, `unreachable` or `invalid`.
+    /// One stable word, for programs: `listing`, `mark_following`, `unreachable` or `invalid`.
     pub state: String,
     /// Start of this state, RFC 3339.
     pub since: String,
@@ -84,7 +84,7 @@ pub struct Remarked {
 
 impl Sources {
     /// Returns the diagnostics of all subjects.
-    pub fn remarks(&self) -> Vec<Remarked> {
+    pub fn diagnostics(&self) -> Vec<Remarked> {
         self.remarks.values().cloned().collect()
     }
 
@@ -97,7 +97,7 @@ impl Sources {
     }
 
     /// Returns the number of a source's subjects that have diagnostics.
-    pub fn remarked(&self, name: SourceName) -> usize {
+    pub fn subjects_with_diagnostics(&self, name: SourceName) -> usize {
         let subjects = self.remarks.keys();
         subjects.filter(|(source, _)| *source == name).count()
     }
@@ -106,12 +106,12 @@ impl Sources {
 #[cfg(test)]
 impl Sources {
     /// The part of `/api/v2/local` about the sources.
-    pub(crate) fn document(&self) -> serde_json::Value {
+    pub(crate) fn to_json(&self) -> serde_json::Value {
         let sources = self.sources.iter();
         let sources: BTreeMap<_, _> = sources
             .map(|(name, status)| (name.as_str(), status))
             .collect();
-        serde_json::json!({ "sources": sources, "remarks": self.remarks() })
+        serde_json::json!({ "sources": sources, "remarks": self.diagnostics() })
     }
 }
 
@@ -136,12 +136,12 @@ impl StatusReporter {
             outage,
             subjects,
         };
-        reporter.enter("listing");
+        reporter.set_state("listing");
         reporter
     }
 
     /// Notes the names of all announced containers.
-    pub(crate) fn name_containers<'a>(&self, announced: impl Iterator<Item = &'a Instance>) {
+    pub(crate) fn record_container_names<'a>(&self, announced: impl Iterator<Item = &'a Instance>) {
         let mut names = BTreeMap::new();
         for instance in announced {
             names.extend(
@@ -173,7 +173,7 @@ impl StatusReporter {
     }
 
     /// Sets the source's state, and returns the previous one.
-    pub(crate) fn enter(&self, state: &'static str) -> String {
+    pub(crate) fn set_state(&self, state: &'static str) -> String {
         let mut before = String::new();
         self.update(|status| {
             before = std::mem::replace(&mut status.state, state.to_owned());
@@ -185,20 +185,20 @@ impl StatusReporter {
     }
 
     /// Sets the number of announced instances.
-    pub(crate) fn instances(&self, instances: usize) {
+    pub(crate) fn set_instance_count(&self, instances: usize) {
         self.update(|status| status.instances = instances);
     }
 
     /// Marks the source as working. Returns whether it was in the state `listing` before.
-    pub(crate) fn following(&mut self, instances: usize) -> bool {
+    pub(crate) fn mark_following(&mut self, instances: usize) -> bool {
         self.outage.set(None);
         self.update(|status| (status.trouble, status.instances) = (None, instances));
-        self.enter("following") == "listing"
+        self.set_state("following") == "listing"
     }
 
     /// Marks the source as unreachable or invalid. Its instances stay for `held_for`, or forever if
     /// that is `None`.
-    pub(crate) fn lost(
+    pub(crate) fn mark_lost(
         &mut self,
         state: &'static str,
         mut problem: Problem,
@@ -206,7 +206,7 @@ impl StatusReporter {
         held_for: Option<Duration>,
     ) {
         self.update(|status| status.trouble = Some(problem.to_string()));
-        self.enter(state);
+        self.set_state(state);
         self.update(|status| {
             let previous = status.held_until.take();
             let held_for = held_for.filter(|_| instances > 0);
@@ -214,7 +214,7 @@ impl StatusReporter {
             status.instances = instances;
             if instances > 0 {
                 let until = status.held_until.as_deref().unwrap_or("it is corrected");
-                let known = counted(instances, "known instance");
+                let known = pluralize(instances, "known instance");
                 let cause = format!("{}; its {known} will stay until {until}", problem.cause);
                 problem.cause = cause.trim_start_matches("; ").to_owned();
             }
@@ -224,30 +224,34 @@ impl StatusReporter {
 
     /// Reports that an unreachable source's instances have expired. `variable` names the setting
     /// with the hold time.
-    pub(crate) fn expired(&self, instances: usize, variable: &str) {
+    pub(crate) fn mark_expired(&self, instances: usize, variable: &str) {
         tracing::warn!(
             source = self.name.as_str(),
             "a source was unreachable for too long: deregistering its {} until it answers ({variable})",
-            counted(instances, "instance")
+            pluralize(instances, "instance")
         );
         self.update(|status| (status.instances, status.held_until) = (0, None));
     }
 
     /// Replaces a subject's diagnostics. `state` is an informational notice that is not registered
     /// as a problem.
-    pub(crate) fn remark(
+    pub(crate) fn set_diagnostics(
         &mut self,
         key: &str,
         subject: &str,
         state: Option<String>,
         problems: Vec<Problem>,
     ) {
-        let remarks = Vec::from_iter(state.into_iter().chain(abridged(&problems, REMARKS_MAX)));
+        let remarks = Vec::from_iter(
+            state
+                .into_iter()
+                .chain(truncate_list(&problems, DIAGNOSTICS_MAX)),
+        );
         if problems.is_empty() {
             self.subjects.remove(key).unwrap_or_default().set(None);
         } else if self.subjects.len() < REGISTERED_MAX || self.subjects.contains_key(key) {
             let reporter = self.subjects.entry(key.to_owned()).or_default();
-            reporter.set(problems.into_iter().take(REMARKS_MAX));
+            reporter.set(problems.into_iter().take(DIAGNOSTICS_MAX));
         }
         let (source, subject) = (self.name.as_str().to_owned(), subject.to_owned());
         let key = (self.name, key.to_owned());
@@ -265,7 +269,7 @@ impl StatusReporter {
     }
 
     /// Keeps only the diagnostics of subjects whose key `exists`.
-    pub(crate) fn keep_remarks(&mut self, exists: impl Fn(&str) -> bool) {
+    pub(crate) fn retain_diagnostics(&mut self, exists: impl Fn(&str) -> bool) {
         self.subjects.retain(|key, _| exists(key));
         self.sources_tx.send_modify(|sources| {
             sources
@@ -298,13 +302,13 @@ mod tests {
     fn remarks_are_replaced_bounded_and_forgotten() {
         let (mut reporter, sources_rx) = reporter();
         let problem = |number: usize| Problem::warning("docker", number.to_string());
-        reporter.remark("ab", "web", None, (0..40).map(problem).collect());
-        let remarks = sources_rx.borrow().remarks();
-        assert_eq!(remarks[0].remarks.len(), REMARKS_MAX + 1);
-        assert_eq!(remarks[0].remarks[REMARKS_MAX], "and 8 more");
+        reporter.set_diagnostics("ab", "web", None, (0..40).map(problem).collect());
+        let remarks = sources_rx.borrow().diagnostics();
+        assert_eq!(remarks[0].remarks.len(), DIAGNOSTICS_MAX + 1);
+        assert_eq!(remarks[0].remarks[DIAGNOSTICS_MAX], "and 8 more");
 
-        reporter.remark("ab", "shop", Some("stopping".into()), vec![problem(1)]);
-        let [remarked] = &sources_rx.borrow().remarks()[..] else {
+        reporter.set_diagnostics("ab", "shop", Some("stopping".into()), vec![problem(1)]);
+        let [remarked] = &sources_rx.borrow().diagnostics()[..] else {
             panic!("a new name replaces the subject");
         };
         assert_eq!(remarked.subject, "shop");
@@ -312,13 +316,18 @@ mod tests {
         assert_eq!(reporter.subjects["ab"].problems(), [problem(1)]);
 
         for number in 0..2 * REGISTERED_MAX {
-            reporter.remark(&number.to_string(), "web", None, vec![problem(number)]);
+            reporter.set_diagnostics(&number.to_string(), "web", None, vec![problem(number)]);
         }
         assert_eq!(reporter.subjects.len(), REGISTERED_MAX);
-        reporter.keep_remarks(|key| key == "ab");
-        assert_eq!(sources_rx.borrow().remarked(SourceName::Docker), 1);
-        reporter.remark("ab", "shop", None, Vec::new());
-        assert!(sources_rx.borrow().remarks().is_empty() && reporter.subjects.is_empty());
+        reporter.retain_diagnostics(|key| key == "ab");
+        assert_eq!(
+            sources_rx
+                .borrow()
+                .subjects_with_diagnostics(SourceName::Docker),
+            1
+        );
+        reporter.set_diagnostics("ab", "shop", None, Vec::new());
+        assert!(sources_rx.borrow().diagnostics().is_empty() && reporter.subjects.is_empty());
     }
 
     #[test]
@@ -327,15 +336,15 @@ mod tests {
         let status = || sources_rx.borrow().sources[&SourceName::Docker].clone();
         let outage = |cause| Problem::failed("docker", "down").because(cause);
         let left = |seconds| Some(Duration::from_secs(seconds));
-        reporter.lost("unreachable", outage("refused"), 2, left(60));
+        reporter.mark_lost("unreachable", outage("refused"), 2, left(60));
         let until = status().held_until.unwrap();
-        reporter.lost("unreachable", outage("reset"), 2, left(30));
+        reporter.mark_lost("unreachable", outage("reset"), 2, left(30));
         assert_eq!(status().trouble.unwrap(), "down: reset");
         let cause = format!("reset; its 2 known instances will stay until {until}");
         assert_eq!(reporter.outage.problems(), [outage(&cause)]);
-        reporter.expired(2, "SIDECAR_DOCKER_HOLD");
+        reporter.mark_expired(2, "SIDECAR_DOCKER_HOLD");
         assert_eq!((status().instances, status().held_until), (0, None));
-        reporter.following(3);
+        reporter.mark_following(3);
         assert_eq!((&*status().state, status().instances), ("following", 3));
         assert_eq!(
             (status().trouble, reporter.outage.problems()),

@@ -28,7 +28,7 @@ const DETECTION_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Detects the available sources: a Docker daemon that responds or is about to start, and a static
 /// file that exists.
-pub async fn present(
+pub async fn detect_available(
     docker: &EngineEndpoint,
     static_file: &Path,
     resolver: &Resolver,

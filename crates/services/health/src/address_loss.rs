@@ -6,14 +6,14 @@ use catalog::SILENCE_GRACE;
 use tokio::time::Instant;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum OwnAddress {
+pub(super) enum OwnAddressState {
     /// No local interface had the address at startup, as behind NAT.
     Elsewhere,
     Present,
     MissingSince(Instant),
 }
 
-impl OwnAddress {
+impl OwnAddressState {
     pub(super) fn new(is_present: bool) -> Self {
         match is_present {
             true => Self::Present,
@@ -23,7 +23,7 @@ impl OwnAddress {
 
     /// Processes a check result. Returns whether it is a failure to ignore because the address is
     /// missing.
-    pub(super) fn excuses(
+    pub(super) fn should_ignore_failure(
         &mut self,
         has_failed: bool,
         is_present: impl FnOnce() -> bool,
@@ -49,13 +49,13 @@ mod tests {
 
     #[test]
     fn failure_counts_unless_the_address_has_just_gone() {
-        let (mut address, now) = (OwnAddress::new(true), Instant::now());
+        let (mut address, now) = (OwnAddressState::new(true), Instant::now());
         let later = now + SILENCE_GRACE;
-        assert!(!address.excuses(true, || true, now));
-        assert!(address.excuses(true, || false, now));
-        assert!(!address.excuses(true, || false, later));
-        assert!(!address.excuses(false, || true, later));
-        assert!(address.excuses(true, || false, later));
-        assert!(!OwnAddress::new(false).excuses(true, || false, now));
+        assert!(!address.should_ignore_failure(true, || true, now));
+        assert!(address.should_ignore_failure(true, || false, now));
+        assert!(!address.should_ignore_failure(true, || false, later));
+        assert!(!address.should_ignore_failure(false, || true, later));
+        assert!(address.should_ignore_failure(true, || false, later));
+        assert!(!OwnAddressState::new(false).should_ignore_failure(true, || false, now));
     }
 }

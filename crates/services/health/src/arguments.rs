@@ -24,7 +24,7 @@ pub(super) enum ArgumentsError {
 
 /// The output of an evaluated template.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Evaluated {
+pub(super) struct EvaluatedTemplate {
     pub(super) text: String,
     /// The distinct `tcp`/`udp` calls that matched no port.
     pub(super) missing: Vec<PortCall>,
@@ -54,9 +54,9 @@ pub(super) fn evaluate(
     source: &str,
     service: &Service,
     advertise_ip: IpAddr,
-) -> Result<Evaluated, ArgumentsError> {
+) -> Result<EvaluatedTemplate, ArgumentsError> {
     if !source.contains("{{") {
-        return Ok(Evaluated {
+        return Ok(EvaluatedTemplate {
             text: source.to_owned(),
             missing: Vec::new(),
         });
@@ -80,7 +80,7 @@ fn execute<'a>(
     service: &'a Service,
     host: &str,
     container: &str,
-) -> Result<(Evaluated, BTreeSet<&'a Port>), ArgumentsError> {
+) -> Result<(EvaluatedTemplate, BTreeSet<&'a Port>), ArgumentsError> {
     let (missing, named) = (RefCell::new(Vec::new()), RefCell::new(BTreeSet::new()));
     let port = |protocol| {
         let (missing, named) = (&missing, &named);
@@ -120,12 +120,12 @@ fn execute<'a>(
     let text = template.execute(&Value::object(Instance::new(service)), &functions)?;
     drop(functions);
     let missing = missing.into_inner();
-    Ok((Evaluated { text, missing }, named.into_inner()))
+    Ok((EvaluatedTemplate { text, missing }, named.into_inner()))
 }
 
 #[cfg(test)]
 mod tests {
-    use catalog::{Access, Status};
+    use catalog::{PortAccess, Status};
 
     use super::*;
 
@@ -136,7 +136,7 @@ mod tests {
             port,
             service_port,
             ip: "10.20.0.11".to_owned(),
-            access: Access::Public,
+            access: PortAccess::Public,
             claim_state: catalog::ClaimState::Holding,
         };
         Service {
@@ -155,7 +155,7 @@ mod tests {
             proxy_mode: "http".to_owned(),
             weight: None,
             locality: None,
-            traits: catalog::Traits::default(),
+            traits: catalog::Tags::default(),
             status: Status::Alive,
         }
     }
@@ -242,7 +242,7 @@ mod tests {
             port: 80,
             service_port: 9500,
             ip: "172.17.0.2".to_owned(),
-            access: Access::Tunnel,
+            access: PortAccess::Tunnel,
             claim_state: catalog::ClaimState::Holding,
         };
         let (mut mixed, mut only) = (record(), record());

@@ -15,17 +15,17 @@ use std::{
     time::Duration,
 };
 
-use self::target::Misdirection;
+use self::target::WrongTarget;
 use super::{
-    arguments::{self, Evaluated},
+    arguments::{self, EvaluatedTemplate},
     policy::{self, CheckPolicy},
 };
-use discovery::{Crash, EngineHealth, Instance, Remark};
+use discovery::{Crash, Diagnostic, EngineHealth, Instance};
 use net::{
     connector::Address,
     http_client::{HeaderMap, without_credentials},
 };
-use sys::{programs::shell_words, text::suggest::Vocabulary};
+use sys::{subprocess::shell_words, text::suggest::Vocabulary};
 
 /// Labels of a check's kind and arguments, and the prefix of those with header fields.
 const KIND: &str = "HealthCheck";
@@ -42,15 +42,15 @@ pub(super) struct CheckPlan {
     /// Interval, timeout and thresholds.
     pub(super) policy: CheckPolicy,
     /// Diagnostics about errors in the check's configuration.
-    pub(super) notices: Vec<Remark>,
+    pub(super) notices: Vec<Diagnostic>,
     /// An informational notice that no check is configured, so the default is used.
-    pub(super) default: Option<Remark>,
+    pub(super) default_notice: Option<Diagnostic>,
     /// The notice that explains a failure of the check.
-    pub(super) cause: Option<Remark>,
+    pub(super) cause: Option<Diagnostic>,
     /// A possible explanation, shown only if the check fails without any response.
-    pub(super) doubt: Option<Remark>,
+    pub(super) possible_cause: Option<Diagnostic>,
     /// Set while a default HTTP check has yet to find out whether the port speaks HTTP.
-    pub(super) trial: Option<Trial>,
+    pub(super) trial: Option<HttpTrial>,
     /// Whether the check is postponed until the instance's route behind NAT is known.
     pub(super) is_deferred: bool,
     /// See [`Instance::sockets`]. A change makes this another plan, whose first check runs at once.
@@ -73,20 +73,20 @@ impl CheckPlan {
     pub(super) fn fall_back(&mut self) {
         if let Some(trial) = self.trial.take() {
             (self.kind, self.check) = (CheckKind::Tcp, trial.fallback);
-            self.default = Some(self.default_notice());
+            self.default_notice = Some(self.default_notice());
         }
     }
 
-    fn default_notice(&self) -> Remark {
+    fn default_notice(&self) -> Diagnostic {
         let (kind, check) = (self.kind.as_str(), &self.check);
-        Remark::new(format!(
+        Diagnostic::new(format!(
             "no health check given, using the default: {kind} {check}"
         ))
     }
 
     /// Returns the known explanation for a failure. `has_answered` is whether the server responded.
-    pub(super) fn cause(&self, has_answered: bool) -> Option<&Remark> {
-        let doubt = self.doubt.as_ref().filter(|_| !has_answered);
+    pub(super) fn cause(&self, has_answered: bool) -> Option<&Diagnostic> {
+        let doubt = self.possible_cause.as_ref().filter(|_| !has_answered);
         self.cause.as_ref().or(doubt)
     }
 
@@ -102,7 +102,7 @@ impl CheckPlan {
 /// A default HTTP check that has yet to find out whether its port speaks HTTP. The `trial` module
 /// runs it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Trial {
+pub(super) struct HttpTrial {
     /// The `Tcp` check of the same port.
     pub(super) fallback: Check,
     /// See [`Instance::is_unlabelled`].
@@ -295,8 +295,8 @@ impl Check {
 }
 
 /// Notice for a published port that accepts connections, although the container itself cannot be reached.
-pub(super) fn unreached(reason: &str) -> Remark {
-    Remark::new(format!(
+pub(super) fn unreachable_container_notice(reason: &str) -> Diagnostic {
+    Diagnostic::new(format!(
         "the health check cannot connect to the container itself: {reason}; a published port may accept connections \
          although no process listens; to check the process, use HealthCheck=HttpGet, Grpc or Docker"
     ))
@@ -343,11 +343,15 @@ impl CheckDefaults {
 
 /// Returns the diagnostics for an instance's check on a host with these addresses. Only their
 /// suggested edits are reliable: the texts use placeholder defaults, not the agent's.
-pub fn remarks(instance: &Instance, advertise_ip: IpAddr, bind_ip: IpAddr) -> Vec<Remark> {
+pub fn check_diagnostics(
+    instance: &Instance,
+    advertise_ip: IpAddr,
+    bind_ip: IpAddr,
+) -> Vec<Diagnostic> {
     let defaults = CheckDefaults::new(advertise_ip, bind_ip, "", Duration::ZERO, Duration::ZERO);
     let plan = plan(instance, &defaults);
-    let remarks = plan.default.into_iter().chain(plan.notices);
-    remarks.chain(plan.doubt).collect()
+    let remarks = plan.default_notice.into_iter().chain(plan.notices);
+    remarks.chain(plan.possible_cause).collect()
 }
 
 /// Makes the check plan of an instance.
@@ -360,9 +364,9 @@ pub(super) fn plan(instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
         check: Check::AlwaysSuccessful,
         policy: defaults.policy,
         notices: Vec::new(),
-        default: None,
+        default_notice: None,
         cause: None,
-        doubt: None,
+        possible_cause: None,
         trial: None,
         is_deferred: false,
         sockets: instance.sockets.clone(),
@@ -380,7 +384,7 @@ pub(super) fn plan(instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
     let args = spec.args.as_deref().unwrap_or_default();
     match word {
         None => plan.set_default_check(instance, defaults),
-        Some(word) => plan.set_given_check(word, instance, defaults),
+        Some(word) => plan.set_configured_check(word, instance, defaults),
     }
     let unread = match (word, plan.kind) {
         (None, _) => Some("there is no health check; set its type in HealthCheck"),
@@ -390,29 +394,29 @@ pub(super) fn plan(instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
     };
     if let Some(reason) = unread.filter(|_| !args.trim().is_empty()) {
         let redacted = without_credentials(args);
-        let notice = Remark::new(format!(
+        let notice = Diagnostic::new(format!(
             "health check arguments {redacted:?} are ignored because {reason}"
         ));
         plan.notices.push(match word {
-            None => notice.set(KIND, kind_for(args)),
-            Some(_) => notice.remove(ARGS),
+            None => notice.set_label(KIND, guess_kind(args)),
+            Some(_) => notice.remove_label(ARGS),
         });
     }
     if plan.kind != CheckKind::HttpGet && !spec.headers.0.is_empty() {
         let kind = plan.kind.as_str();
-        let notice = Remark::new(format!(
+        let notice = Diagnostic::new(format!(
             "headers of the health check are ignored because {kind} sends none"
         ));
         let labels = spec.headers.0.keys().map(|name| format!("{HEADER}{name}"));
         plan.notices
-            .push(labels.fold(notice, |notice, label| notice.remove(&label)));
+            .push(labels.fold(notice, |notice, label| notice.remove_label(&label)));
     }
     plan.set_policy(instance);
     plan
 }
 
 /// The kind of check that these arguments are probably meant for.
-fn kind_for(args: &str) -> &'static str {
+fn guess_kind(args: &str) -> &'static str {
     match args.split_once([' ', ':']) {
         Some(("http" | "https", _)) => "HttpGet",
         None if args.starts_with('/') => "HttpGet",
@@ -424,7 +428,7 @@ fn kind_for(args: &str) -> &'static str {
 impl CheckPlan {
     fn set_policy(&mut self, instance: &Instance) {
         let spec = &instance.check;
-        let (policy, bad) = policy::read(spec, self.policy);
+        let (policy, bad) = policy::from_spec(spec, self.policy);
         self.policy = policy;
         self.notices.extend(bad);
         if !self.check.is_constant() {
@@ -446,11 +450,11 @@ impl CheckPlan {
             .collect();
         if !labels.is_empty() && !matches!(self.check, Check::Unusable { .. }) {
             let (names, kind) = (labels.join(", "), self.kind.as_str());
-            let notice = Remark::new(format!(
+            let notice = Diagnostic::new(format!(
                 "{names} of the health check is ignored because {kind} is not repeated"
             ));
             self.notices
-                .push(labels.into_iter().fold(notice, Remark::remove));
+                .push(labels.into_iter().fold(notice, Diagnostic::remove_label));
         }
     }
 
@@ -473,7 +477,7 @@ impl CheckPlan {
             // No TCP fallback if headers are configured: the user clearly wants an HTTP request.
             let fallback = kinds::tcp(&authority, instance).ok();
             let fallback = fallback.filter(|_| instance.check.headers.0.is_empty());
-            self.trial = fallback.map(|fallback| Trial {
+            self.trial = fallback.map(|fallback| HttpTrial {
                 fallback,
                 is_unlabelled: instance.is_unlabelled,
             });
@@ -491,8 +495,8 @@ impl CheckPlan {
             && self.kind == CheckKind::HttpGet
             && spec.args.is_none()
             && spec.headers.0.is_empty();
-        self.default = Some(if is_open {
-            notice.set(KIND, "Tcp")
+        self.default_notice = Some(if is_open {
+            notice.set_label(KIND, "Tcp")
         } else {
             notice
         });
@@ -502,7 +506,7 @@ impl CheckPlan {
     /// that it is not mistaken for a worker without ports. It only stays unchecked if it still
     /// serves over UDP.
     fn check_remaining_ports(&mut self, instance: &Instance, defaults: &CheckDefaults) {
-        self.check = match addressed(CheckKind::Tcp, "", instance, defaults) {
+        self.check = match address_check(CheckKind::Tcp, "", instance, defaults) {
             _ if instance.service.port_list().is_empty() => Check::unreachable(),
             Ok(check) if !port::is_unchecked(instance) => check,
             _ => return,
@@ -510,7 +514,7 @@ impl CheckPlan {
         self.kind = CheckKind::Tcp;
     }
 
-    fn set_given_check(&mut self, word: &str, instance: &Instance, defaults: &CheckDefaults) {
+    fn set_configured_check(&mut self, word: &str, instance: &Instance, defaults: &CheckDefaults) {
         self.kind = CheckKind::parse(word).unwrap_or_else(|| {
             let kinds = CheckKind::ALL.map(CheckKind::as_str);
             let text = format!(
@@ -519,14 +523,14 @@ impl CheckPlan {
             );
             let meant = Vocabulary::from_iter(kinds).closest(word);
             self.notices
-                .push(Remark::new(text).set(KIND, meant.unwrap_or("HttpGet")));
+                .push(Diagnostic::new(text).set_label(KIND, meant.unwrap_or("HttpGet")));
             CheckKind::HttpGet
         });
         let check = match self.kind {
             CheckKind::AlwaysSuccessful => Ok(Check::AlwaysSuccessful),
-            CheckKind::Docker => kinds::docker(instance).map_err(Remark::new),
-            CheckKind::Kubernetes => kinds::kubernetes(instance).map_err(Remark::new),
-            _ => self.check_of_arguments(instance, defaults),
+            CheckKind::Docker => kinds::docker(instance).map_err(Diagnostic::new),
+            CheckKind::Kubernetes => kinds::kubernetes(instance).map_err(Diagnostic::new),
+            _ => self.check_from_arguments(instance, defaults),
         };
         if check.is_err() && instance.guidance.is_unreachable {
             // Advice about the arguments would mislead: they name a port that was dropped as
@@ -536,94 +540,98 @@ impl CheckPlan {
         }
         self.check = check.unwrap_or_else(|remark| {
             let reason = remark.text.clone();
-            let notice = prefixed("the health check can never succeed:", remark);
-            let notice = repaired(notice, self.kind, instance, defaults);
+            let notice = with_prefix("the health check can never succeed:", remark);
+            let notice = with_fallback_fix(notice, self.kind, instance, defaults);
             self.notices.push(notice);
             Check::Unusable { reason }
         });
         if matches!(&self.check, Check::Tcp { container: Some(endpoints), .. } if endpoints.is_empty())
         {
-            self.notices
-                .push(unreached("Docker reports no address for it"));
+            self.notices.push(unreachable_container_notice(
+                "Docker reports no address for it",
+            ));
         }
         if self.check.is_constant() {
             return;
         }
-        match target::examine(self.kind, instance, defaults) {
-            Some(Misdirection::Certain(remark)) => {
+        match target::diagnose(self.kind, instance, defaults) {
+            Some(WrongTarget::Certain(remark)) => {
                 self.cause.get_or_insert_with(|| remark.clone());
                 self.notices.push(remark);
             }
-            Some(Misdirection::Possible(remark)) => self.doubt = Some(remark),
+            Some(WrongTarget::Possible(remark)) => self.possible_cause = Some(remark),
             None => {}
         }
     }
 
-    fn check_of_arguments(
+    fn check_from_arguments(
         &mut self,
         instance: &Instance,
         defaults: &CheckDefaults,
-    ) -> Result<Check, Remark> {
+    ) -> Result<Check, Diagnostic> {
         let (kind, notices) = (self.kind, &mut self.notices);
         let args = instance.check.args.as_deref().unwrap_or_default();
-        let Evaluated { text, missing } =
+        let EvaluatedTemplate { text, missing } =
             match arguments::evaluate(args, &instance.service, defaults.advertise_ip) {
                 Ok(evaluated) => evaluated,
                 Err(error) => {
                     let notice = template_error(args, &error);
-                    notices.push(repaired(notice, kind, instance, defaults));
+                    notices.push(with_fallback_fix(notice, kind, instance, defaults));
                     let (text, missing) = (args.to_owned(), Vec::new());
                     if kind == CheckKind::HttpGet {
                         let headers = kinds::headers(instance, notices);
                         return Ok(Check::HttpGet { url: text, headers });
                     }
-                    Evaluated { text, missing }
+                    EvaluatedTemplate { text, missing }
                 }
             };
         let mut missing = missing
             .into_iter()
-            .map(|call| port::missing_port(call, instance));
+            .map(|call| port::missing_port_notice(call, instance));
         let check = match kind {
             CheckKind::External => {
-                self.cause = shell_syntax(&text, args);
+                self.cause = shell_syntax_notice(&text, args);
                 notices.extend(self.cause.clone());
                 kinds::external(&text)
             }
-            CheckKind::Tcp | CheckKind::Grpc => addressed(kind, text.trim(), instance, defaults),
+            CheckKind::Tcp | CheckKind::Grpc => {
+                address_check(kind, text.trim(), instance, defaults)
+            }
             _ => kinds::http_get(text, kinds::headers(instance, notices)),
         };
         let check = check.map_err(|reason| match missing.next() {
-            Some(remark) => prefixed(&format!("{reason};"), remark),
-            None => Remark::new(reason),
+            Some(remark) => with_prefix(&format!("{reason};"), remark),
+            None => Diagnostic::new(reason),
         });
         notices.extend(
-            missing
-                .map(|remark| prefixed("the health check arguments name no ServicePort:", remark)),
+            missing.map(|remark| {
+                with_prefix("the health check arguments name no ServicePort:", remark)
+            }),
         );
         check
     }
 }
 
-fn prefixed(start: &str, mut remark: Remark) -> Remark {
+fn with_prefix(start: &str, mut remark: Diagnostic) -> Diagnostic {
     remark.text = format!("{start} {remark}");
     remark
 }
 
 /// If a notice has no suggested fix, adds labels for a working check: an HTTP request to the port
 /// that clients use, or else a TCP connection to it.
-fn repaired(
-    notice: Remark,
+fn with_fallback_fix(
+    notice: Diagnostic,
     kind: CheckKind,
     instance: &Instance,
     defaults: &CheckDefaults,
-) -> Remark {
+) -> Diagnostic {
     let Some(port) = port::default_port(instance).filter(|_| notice.edits.is_empty()) else {
         return notice;
     };
     let is_at_host = port.service_port != 0
         && (port.is_private() || port.ip == defaults.advertise_ip.to_string());
     if kind != CheckKind::HttpGet || !is_at_host {
-        return notice.set(KIND, "Tcp").remove(ARGS);
+        return notice.set_label(KIND, "Tcp").remove_label(ARGS);
     }
     let args = instance.check.args.as_deref().unwrap_or_default().trim();
     let (scheme, rest) = args.split_once("://").unwrap_or(("", args));
@@ -631,14 +639,14 @@ fn repaired(
     let path = rest.split_once('/').map_or("", |(_, path)| path);
     let path = if path.contains(['{', '@']) { "" } else { path };
     let port = port.service_port;
-    notice.set(
+    notice.set_label(
         ARGS,
         format!("{scheme}://{{{{ host }}}}:{{{{ tcp {port} }}}}/{path}"),
     )
 }
 
 /// Builds a TCP or gRPC check of `host:port`, defaulting to the port that clients use.
-fn addressed(
+fn address_check(
     kind: CheckKind,
     text: &str,
     instance: &Instance,
@@ -664,22 +672,22 @@ fn addressed(
 }
 
 /// Builds the notice for a template that failed and is therefore used literally.
-fn template_error(source: &str, error: &arguments::ArgumentsError) -> Remark {
+fn template_error(source: &str, error: &arguments::ArgumentsError) -> Diagnostic {
     let args = without_credentials(source);
-    Remark::new(format!(
+    Diagnostic::new(format!(
         "health check arguments {args:?} are used literally because the template fails: {error}"
     ))
 }
 
 /// Notice for a command line that only a shell understands.
-fn shell_syntax(text: &str, args: &str) -> Option<Remark> {
-    let syntax = shell_words::shell_syntax(text)?;
+fn shell_syntax_notice(text: &str, args: &str) -> Option<Diagnostic> {
+    let syntax = shell_words::find_shell_syntax(text)?;
     let line = |args: &str| format!("sh -c {}", shell_words::quote(args));
-    let notice = Remark::new(format!(
+    let notice = Diagnostic::new(format!(
         "the health check command runs without a shell, so {syntax:?} is one of its arguments; write {}",
         line(&without_credentials(args.trim()))
     ));
-    Some(notice.set(ARGS, line(args.trim())))
+    Some(notice.set_label(ARGS, line(args.trim())))
 }
 
 #[cfg(test)]

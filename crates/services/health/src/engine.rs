@@ -27,19 +27,19 @@ use self::evidence::evidence;
 use self::task::{CheckOutcome, TaskReport};
 use super::{
     HealthConfig, LocalUpdate,
-    address_loss::OwnAddress,
+    address_loss::OwnAddressState,
     check::{self, Check, CheckDefaults, CheckKind, CheckPlan},
-    flap_damping::{CheckState, RULE},
+    flap_damping::{CheckState, DAMPING_RULE},
     inventory::{Inventory, InventoryChange},
-    listening::{Examined, Fault},
+    listening::{ExaminationResult, ListenFault},
     nat::NatPorts,
     probe::{Probe, ProbeFailure, ProbeSuccess},
 };
 use crate::status::{CheckEvidence, CheckStatus, Damped, whole_millis};
-use discovery::{Guidance, Instance, Remark, SourceEvent, SourceName, wall_clock};
+use discovery::{Diagnostic, Instance, SourceEvent, SourceName, TroubleshootingHints, wall_clock};
 use net::bind_address;
 use problem::{Problem, Reporter};
-use sys::{log::repeated_failure::RepeatedFailure, task::until};
+use sys::{log::repeated_failure::RepeatedFailure, task::sleep_until_some};
 
 /// Capacity of the queue of outcomes; tasks wait while it is full.
 const OUTCOMES_MAX: usize = 256;
@@ -57,16 +57,16 @@ struct MonitoredInstance {
     has_dns_names: bool,
     plan: CheckPlan,
     state: CheckState,
-    guidance: Guidance,
+    guidance: TroubleshootingHints,
     reporter: Reporter,
     /// End of the [`monitor::START_PERIOD`] of a container that has not been alive yet.
     starting_until: Option<Instant>,
     /// Reports the check's failure, without logging it, until `starting_until`.
     start_reporter: Reporter,
     /// Named ports that refuse connections; `None` before their first test.
-    refusing: Option<Vec<u16>>,
+    refusing_ports: Option<Vec<u16>>,
     /// Reason why its container refuses connections.
-    fault: Option<Fault>,
+    fault: Option<ListenFault>,
     /// The task that diagnoses `fault`. It runs until a check has connected.
     examination: Option<AbortOnDropHandle<()>>,
     generation: u64,
@@ -81,7 +81,7 @@ struct MonitoredInstance {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Findings {
     /// A notice about a limitation of the check, from the last passing result.
-    notice: Option<Remark>,
+    notice: Option<Diagnostic>,
     /// The endpoint that the last result refers to, if it differs from the one in the arguments.
     endpoint: Option<SocketAddr>,
     /// Whether the last check failed although the server responded.
@@ -92,7 +92,7 @@ struct HealthChecker<P> {
     config: HealthConfig,
     defaults: CheckDefaults,
     nat: NatPorts,
-    address: OwnAddress,
+    address: OwnAddressState,
     probe: P,
     inventory: Inventory,
     monitored: HashMap<String, MonitoredInstance>,
@@ -106,8 +106,8 @@ struct HealthChecker<P> {
     shortage: RepeatedFailure,
     shortage_reporter: Reporter,
     reports_tx: mpsc::Sender<TaskReport>,
-    examined_tx: mpsc::Sender<Examined>,
-    examined_rx: mpsc::Receiver<Examined>,
+    examined_tx: mpsc::Sender<ExaminationResult>,
+    examined_rx: mpsc::Receiver<ExaminationResult>,
     updates_tx: mpsc::Sender<LocalUpdate>,
 }
 
@@ -143,7 +143,7 @@ impl<P: Probe> HealthChecker<P> {
         let defaults = check_defaults(&config);
         let (examined_tx, examined_rx) = mpsc::channel(OUTCOMES_MAX);
         Self {
-            address: OwnAddress::new(bind_address::is_present(defaults.advertise_ip)),
+            address: OwnAddressState::new(bind_address::is_present(defaults.advertise_ip)),
             nat: NatPorts::new(defaults.advertise_ip, config.host_tx.clone()),
             config,
             defaults,
@@ -183,7 +183,7 @@ impl<P: Probe> HealthChecker<P> {
                 },
                 Some(report) = reports_rx.recv() => Vec::from_iter(self.handle_report(report)),
                 Some(examined) = self.examined_rx.recv() => {
-                    self.handle_examined(examined);
+                    self.handle_examination(examined);
                     Vec::new()
                 }
                 Ok(()) = advertise_rx.changed() => self.handle_new_address(),
@@ -192,14 +192,14 @@ impl<P: Probe> HealthChecker<P> {
                     has_withdrawn = true;
                     self.monitor_all()
                 }
-                () = until(release) => self.release_damped(Instant::now()),
+                () = sleep_until_some(release) => self.release_damped(Instant::now()),
                 () = self.updates_tx.closed() => return,
             };
             for update in updates {
                 // Routing starts once the sources are listed, so wait for the NAT tests, or it
                 // would undo the previous agent's NAT routes.
                 if matches!(update, LocalUpdate::Listed(_)) {
-                    self.nat.settled().await;
+                    self.nat.wait_until_tested().await;
                 }
                 if self.updates_tx.send(update).await.is_err() {
                     return;
@@ -287,11 +287,12 @@ impl<P: Probe> HealthChecker<P> {
                 ports,
             } => {
                 let monitored = self.monitored.get_mut(&id)?;
-                if monitored.generation != generation || monitored.refusing.as_ref() == Some(&ports)
+                if monitored.generation != generation
+                    || monitored.refusing_ports.as_ref() == Some(&ports)
                 {
                     return None;
                 }
-                monitored.refusing = Some(ports);
+                monitored.refusing_ports = Some(ports);
                 Some(monitored.update())
             }
         }
@@ -314,20 +315,23 @@ impl<P: Probe> HealthChecker<P> {
         }
         // The agent's own lack of descriptors says nothing about the instance, so the result does not count.
         if let Err(reason) = &outcome.result
-            && reason.is_shortage()
+            && reason.is_fd_shortage()
         {
-            if self.shortage.begins(now.into_std()) {
+            if self.shortage.record_failure(now.into_std()) {
                 self.shortage_reporter.set([shortage_problem(reason)]);
             }
             return None;
         }
-        if self.shortage.ends(now.into_std()).is_some() {
+        if self.shortage.take_if_resolved(now.into_std()).is_some() {
             self.shortage_reporter.set(None);
         }
         // Never ignore the failure of a constant check, as it does not run again.
         let has_failed = outcome.result.is_err() && !monitored.plan.check.is_constant();
         let is_present = || bind_address::is_present(self.defaults.advertise_ip);
-        if self.address.excuses(has_failed, is_present, now) {
+        if self
+            .address
+            .should_ignore_failure(has_failed, is_present, now)
+        {
             return None;
         }
         // No flap damping for pods: Kubernetes has its own thresholds, and sends traffic to a pod
@@ -384,7 +388,7 @@ impl<P: Probe> HealthChecker<P> {
                 checks.by_instance.insert(id.clone(), monitored.status());
             }
             checks.record_result(id, evidence, monitored.state.in_a_row);
-            checks.set_status(id, monitored.state.status, monitored.damped(now));
+            checks.set_status(id, monitored.state.status, monitored.damping_status(now));
         });
         match monitored.state.damped_until() {
             Some(until) => self.damped_until.insert(outcome.id, until),
@@ -393,7 +397,7 @@ impl<P: Probe> HealthChecker<P> {
         has_changed.then(|| monitored.update())
     }
 
-    fn handle_examined(&mut self, examined: Examined) {
+    fn handle_examination(&mut self, examined: ExaminationResult) {
         if let Some(monitored) = self.monitored.get_mut(&examined.id)
             && monitored.generation == examined.generation
             && monitored.examination.is_some()
@@ -416,7 +420,7 @@ impl<P: Probe> HealthChecker<P> {
                 monitored.report();
                 updates.push(monitored.update());
             }
-            let (status, damped) = (monitored.state.status, monitored.damped(now));
+            let (status, damped) = (monitored.state.status, monitored.damping_status(now));
             self.config
                 .status_tx
                 .send_modify(|checks| checks.set_status(&id, status, damped));
@@ -435,11 +439,11 @@ pub fn preview(config: &HealthConfig, instance: &Instance) -> CheckStatus {
         has_dns_names: instance.written_ports.is_some(),
         plan: check::plan(instance, &check_defaults(config)),
         state: CheckState::new(),
-        guidance: Guidance::default(),
+        guidance: TroubleshootingHints::default(),
         reporter: Reporter::default(),
         starting_until: None,
         start_reporter: Reporter::default(),
-        refusing: None,
+        refusing_ports: None,
         fault: None,
         examination: None,
         generation: 0,
@@ -509,12 +513,12 @@ impl MonitoredInstance {
         };
         service
             .traits
-            .set_refusing(self.refusing.as_deref().unwrap_or_default());
+            .set_refusing(self.refusing_ports.as_deref().unwrap_or_default());
         // Without a passing check, the instance is only a fallback while its ports are known to
         // accept connections.
         let lacks_pass =
             matches!(&self.plan.check, Check::Docker { health } if health.healthy != Some(true));
-        if lacks_pass && (self.is_leaving || self.refusing.is_none()) {
+        if lacks_pass && (self.is_leaving || self.refusing_ports.is_none()) {
             service.traits.clear_fallback();
         }
         LocalUpdate::Present {
@@ -535,7 +539,7 @@ impl MonitoredInstance {
             Err(failure) => Findings {
                 notice: self.findings.notice.clone(),
                 endpoint: failure.endpoint(),
-                has_answered: failure.is_answer(),
+                has_answered: failure.has_responded(),
             },
         };
         let has_changed = findings != self.findings;
@@ -551,13 +555,13 @@ impl MonitoredInstance {
         } else {
             policy.interval
         };
-        let notices = self.notices().chain(&self.plan.default);
+        let notices = self.notices().chain(&self.plan.default_notice);
         let endpoint = self.findings.endpoint.as_ref();
         CheckStatus {
             service: self.service.name.clone(),
             kind: self.plan.kind.as_str().into(),
             args: endpoint.map_or_else(|| self.plan.check.to_string(), ToString::to_string),
-            notices: notices.map(Remark::to_string).collect(),
+            notices: notices.map(Diagnostic::to_string).collect(),
             interval_ms: whole_millis(interval),
             timeout_ms: whole_millis(policy.timeout),
             rise: policy.rise,
@@ -565,14 +569,14 @@ impl MonitoredInstance {
             status: self.state.status,
             in_a_row: self.state.in_a_row,
             last: self.last.clone(),
-            damped: self.damped(Instant::now()),
+            damped: self.damping_status(Instant::now()),
         }
     }
 
-    fn damped(&self, now: Instant) -> Option<Damped> {
+    fn damping_status(&self, now: Instant) -> Option<Damped> {
         let left = self.state.damped_until()?.saturating_duration_since(now);
         Some(Damped {
-            rule: RULE.to_owned(),
+            rule: DAMPING_RULE.to_owned(),
             until: wall_clock(left),
         })
     }

@@ -22,7 +22,7 @@ const PENALTY_REUSE: f64 = 1.0;
 /// Maximum number of points, so that damping lasts three half-lives at most.
 const PENALTY_MAX: f64 = 8.0;
 /// The damping rule, as shown to users.
-pub(super) const RULE: &str = "each change from alive to unhealthy adds a point, and points halve \
+pub(super) const DAMPING_RULE: &str = "each change from alive to unhealthy adds a point, and points halve \
     every 30 s; above 2 points, an instance stays unhealthy until 1 is left, 90 s at most";
 
 /// Results of one instance, and the status derived from them.

@@ -15,13 +15,13 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::check::GrpcTarget;
 use net::{
-    connector::{Deadline, DialError, Dialer, Late, Protocol},
-    http_client::{AGENT, describe},
+    connector::{AlpnProtocol, Deadline, DialError, Dialer, TimedOut},
+    http_client::{USER_AGENT_VALUE, format_error_chain},
     http_connection::Stream,
 };
 
 /// Maximum length of a response, in bytes; a valid one has seven.
-const ANSWER_BYTES_MAX: usize = 4 * 1024;
+const RESPONSE_BYTES_MAX: usize = 4 * 1024;
 /// Maximum size of the headers or trailers, in bytes.
 const HEAD_BYTES_MAX: u32 = 16 * 1024;
 /// Maximum length of an error message that is kept, in characters.
@@ -55,8 +55,8 @@ pub(super) enum GrpcError {
     },
 }
 
-impl From<Late> for GrpcError {
-    fn from(late: Late) -> Self {
+impl From<TimedOut> for GrpcError {
+    fn from(late: TimedOut) -> Self {
         Self::Dial(late.into())
     }
 }
@@ -71,7 +71,7 @@ pub(super) async fn check_serving(
     if target.encrypted {
         let host = &target.address.host;
         let stream = dialer
-            .encrypt(stream, host, Protocol::Http2, deadline)
+            .start_tls(stream, host, AlpnProtocol::Http2, deadline)
             .await?;
         call(Box::new(stream), target, deadline).await
     } else {
@@ -85,7 +85,7 @@ async fn call(
     deadline: Deadline,
 ) -> Result<(), GrpcError> {
     let broken = |error: hyper::Error| GrpcError::Answer {
-        reason: describe(&error),
+        reason: format_error_chain(&error),
     };
     let handshake = http2::Builder::new(TokioExecutor::new())
         .max_header_list_size(HEAD_BYTES_MAX)
@@ -140,7 +140,7 @@ fn request(target: &GrpcTarget) -> Result<Request<Full<Bytes>>, GrpcError> {
     Request::post(uri)
         .header(CONTENT_TYPE, "application/grpc")
         .header(TE, "trailers")
-        .header(USER_AGENT, AGENT)
+        .header(USER_AGENT, USER_AGENT_VALUE)
         .body(Full::new(encode_request(&target.service)))
         .map_err(|error| GrpcError::Answer {
             reason: error.to_string(),
@@ -175,10 +175,13 @@ async fn read(mut body: Incoming) -> Result<(Bytes, HeaderMap), GrpcError> {
     let broken = |reason: String| GrpcError::Answer { reason };
     let (mut message, mut trailers) = (BytesMut::new(), HeaderMap::new());
     while let Some(frame) = body.frame().await {
-        match frame.map_err(|error| broken(describe(&error)))?.into_data() {
-            Ok(data) if message.len() + data.len() > ANSWER_BYTES_MAX => {
+        match frame
+            .map_err(|error| broken(format_error_chain(&error)))?
+            .into_data()
+        {
+            Ok(data) if message.len() + data.len() > RESPONSE_BYTES_MAX => {
                 return Err(broken(format!(
-                    "it is longer than {ANSWER_BYTES_MAX} bytes"
+                    "it is longer than {RESPONSE_BYTES_MAX} bytes"
                 )));
             }
             Ok(data) => message.extend_from_slice(&data),
@@ -247,16 +250,16 @@ fn serving_status(framed: &[u8]) -> Result<&'static str, GrpcError> {
 fn enum_field(mut message: &[u8]) -> Option<u64> {
     let mut status = 0;
     while !message.is_empty() {
-        let key = varint(&mut message)?;
+        let key = read_varint(&mut message)?;
         match (key >> 3, key & 7) {
             (0, _) => return None,
-            (1, 0) => status = varint(&mut message)?,
+            (1, 0) => status = read_varint(&mut message)?,
             (1, _) => return None,
-            (_, 0) => drop(varint(&mut message)?),
+            (_, 0) => drop(read_varint(&mut message)?),
             (_, 1) => message = message.get(8..)?,
             (_, 5) => message = message.get(4..)?,
             (_, 2) => {
-                let length = usize::try_from(varint(&mut message)?).ok()?;
+                let length = usize::try_from(read_varint(&mut message)?).ok()?;
                 message = message.get(length..)?;
             }
             _ => return None,
@@ -265,7 +268,7 @@ fn enum_field(mut message: &[u8]) -> Option<u64> {
     Some(status)
 }
 
-fn varint(from: &mut &[u8]) -> Option<u64> {
+fn read_varint(from: &mut &[u8]) -> Option<u64> {
     let mut number = 0_u64;
     for (at, byte) in from.iter().enumerate().take(10) {
         number |= u64::from(byte & 0x7f).checked_shl(7 * at as u32)?;

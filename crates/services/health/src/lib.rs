@@ -2,7 +2,7 @@
 //!
 //! `inventory` merges the events of the sources, and `check` (with `arguments` and `policy`) turns the
 //! owner's settings into a plan. One task per instance runs it (`probe`, with `grpc`, `tcp` and
-//! `sys::programs::command`) when it is due (`schedule`). `trial` keeps the default check from ports that do not
+//! `sys::subprocess::command`) when it is due (`schedule`). `trial` keeps the default check from ports that do not
 //! speak HTTP, and `listening` finds out why a container refuses connections. `flap_damping` derives the
 //! status from the results, and `engine` sends changes to the catalog's writer.
 //! On a host behind NAT, `nat` finds the way to each port, for checks and routes.
@@ -34,10 +34,10 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use self::probe::Prober;
 pub use self::status::{CheckEvidence, CheckResults, CheckStatus, Checks, Damped};
-pub use self::{check::remarks, engine::preview};
+pub use self::{check::check_diagnostics, engine::preview};
 use discovery::{Listeners, SourceEvent, SourceName};
 use net::connector::Dialer;
-use sys::programs::reaper::ProcessReaper;
+use sys::subprocess::reaper::ProcessReaper;
 
 /// Update about an instance of this host, for the catalog's writer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -138,14 +138,14 @@ mod tests {
                 port: 32768,
                 service_port: 8080,
                 ip: "10.0.0.1".to_owned(),
-                access: catalog::Access::Public,
+                access: catalog::PortAccess::Public,
                 claim_state: catalog::ClaimState::Holding,
             }]),
             updated: Timestamp::EPOCH,
             proxy_mode: "http".to_owned(),
             weight: None,
             locality: None,
-            traits: catalog::Traits::default(),
+            traits: catalog::Tags::default(),
             status: Status::Unknown,
         }
     }

@@ -23,8 +23,8 @@ use sys::backoff::Backoff;
 
 /// Initial and maximum backoff between examinations. Each one makes the kernel scan all its
 /// connections.
-const PAUSE_FIRST: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(15);
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(15);
 /// Connect timeout. Over a local Docker bridge, connecting takes microseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of ports that are examined, and of other ports in a message.
@@ -32,7 +32,7 @@ const PORTS_MAX: usize = 8;
 
 /// A container with offered TCP ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Container {
+pub(super) struct ExaminedContainer {
     id: String,
     /// The container's address, preferably IPv4.
     ip: IpAddr,
@@ -42,7 +42,7 @@ pub(super) struct Container {
 
 /// Reason why a port of a container refuses connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Fault {
+pub(super) struct ListenFault {
     pub(super) cause: String,
     pub(super) remedy: String,
     /// Whether the server has already opened the port on a wrong address, so that waiting will not
@@ -52,10 +52,10 @@ pub(super) struct Fault {
 
 /// Result of an examination, for an instance and a generation of its check.
 #[derive(Debug)]
-pub(super) struct Examined {
+pub(super) struct ExaminationResult {
     pub(super) id: String,
     pub(super) generation: u64,
-    pub(super) fault: Option<Fault>,
+    pub(super) fault: Option<ListenFault>,
 }
 
 /// State of a port.
@@ -64,14 +64,14 @@ enum PortState {
     /// The port is open, or its state cannot be determined.
     Settled,
     /// The container is not listening yet.
-    Awaited,
-    Faulty(Fault),
+    NotListening,
+    Faulty(ListenFault),
 }
 
-impl Container {
+impl ExaminedContainer {
     /// Returns `None` unless the instance is a container with its own address and an offered TCP
     /// port.
-    pub(super) fn of(instance: &Instance) -> Option<Self> {
+    pub(super) fn from_instance(instance: &Instance) -> Option<Self> {
         let addresses = instance.own_network.as_ref()?.addresses.iter();
         let ip = *addresses.min_by_key(|ip| ip.is_ipv6())?;
         let ports = instance.service.port_list().iter();
@@ -86,7 +86,7 @@ impl Container {
 
     /// Diagnoses a project's container from the `listeners` that discovery has observed. Any of its
     /// declared ports may be unused, so only listening on loopback alone is a fault.
-    pub(super) fn fault_in_project(&self, listeners: &[SocketAddr]) -> Option<Fault> {
+    pub(super) fn fault_in_project(&self, listeners: &[SocketAddr]) -> Option<ListenFault> {
         if listeners
             .iter()
             .any(|listener| !listener.ip().to_canonical().is_loopback())
@@ -96,25 +96,25 @@ impl Container {
         let local = listeners
             .iter()
             .find(|listener| self.ports.contains(&listener.port()))?;
-        match judge(SocketAddr::new(self.ip, local.port()), listeners) {
+        match evaluate_endpoint(SocketAddr::new(self.ip, local.port()), listeners) {
             PortState::Faulty(fault) => Some(fault),
-            PortState::Settled | PortState::Awaited => None,
+            PortState::Settled | PortState::NotListening => None,
         }
     }
 
     /// Examines the container until all its ports are open.
-    pub(super) async fn watch(self, generation: u64, examined_tx: mpsc::Sender<Examined>) {
-        let mut pauses = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+    pub(super) async fn watch(self, generation: u64, examined_tx: mpsc::Sender<ExaminationResult>) {
+        let mut pauses = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut process = None;
         loop {
-            sleep(pauses.next_pause()).await;
+            sleep(pauses.next_delay()).await;
             let state = self.examine(&mut process).await;
             let is_settled = state == PortState::Settled;
             let fault = match state {
                 PortState::Faulty(fault) => Some(fault),
-                PortState::Settled | PortState::Awaited => None,
+                PortState::Settled | PortState::NotListening => None,
             };
-            let examined = Examined {
+            let examined = ExaminationResult {
                 id: self.id.clone(),
                 generation,
                 fault,
@@ -130,7 +130,7 @@ impl Container {
     async fn examine(&self, process: &mut Option<ContainerProcess>) -> PortState {
         for port in self.ports.iter().take(PORTS_MAX) {
             let endpoint = SocketAddr::new(self.ip, *port);
-            let is_refused = match timeout(CONNECT_TIMEOUT, half_open::test(endpoint)).await {
+            let is_refused = match timeout(CONNECT_TIMEOUT, half_open::probe(endpoint)).await {
                 Ok(Ok(())) => continue,
                 Ok(Err(error)) => error.kind() == io::ErrorKind::ConnectionRefused,
                 Err(_) => false,
@@ -140,9 +140,9 @@ impl Container {
             let state = match found.ok().flatten() {
                 Some((found, listeners)) => {
                     *process = Some(found);
-                    judge(endpoint, &listeners)
+                    evaluate_endpoint(endpoint, &listeners)
                 }
-                None if is_refused => PortState::Faulty(unseen(endpoint)),
+                None if is_refused => PortState::Faulty(guessed_fault(endpoint)),
                 None => PortState::Settled,
             };
             if state != PortState::Settled {
@@ -172,7 +172,7 @@ fn find_listeners(
 }
 
 /// Evaluates a container's endpoint against the listening sockets in its network namespace.
-fn judge(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortState {
+fn evaluate_endpoint(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortState {
     let port = endpoint.port();
     let is_local = |listener: &SocketAddr| listener.ip().to_canonical().is_loopback();
     let is_wrong_family = |listener: &SocketAddr| listener.is_ipv4() && endpoint.is_ipv6();
@@ -189,9 +189,9 @@ fn judge(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortState {
             true => "which is reachable only inside the container",
             false => "but the container has no IPv4 address",
         };
-        return PortState::Faulty(Fault {
+        return PortState::Faulty(ListenFault {
             cause: format!("its program listens on {listener}, {effect}"),
-            remedy: listen_on_all(endpoint),
+            remedy: listen_on_all_remedy(endpoint),
             is_certain: true,
         });
     }
@@ -201,9 +201,9 @@ fn judge(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortState {
     others.dedup();
     others.truncate(PORTS_MAX);
     let Some(other) = others.first() else {
-        return PortState::Awaited;
+        return PortState::NotListening;
     };
-    PortState::Faulty(Fault {
+    PortState::Faulty(ListenFault {
         cause: format!(
             "its program listens on port {}, not on {port}",
             others.join(", ")
@@ -216,16 +216,16 @@ fn judge(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortState {
 }
 
 /// The likely fault of a container that refuses connections, and whose processes the agent does not see.
-fn unseen(endpoint: SocketAddr) -> Fault {
-    Fault {
+fn guessed_fault(endpoint: SocketAddr) -> ListenFault {
+    ListenFault {
         cause: "if its program has started, it probably listens on 127.0.0.1, which is reachable only inside the container"
             .to_owned(),
-        remedy: listen_on_all(endpoint),
+        remedy: listen_on_all_remedy(endpoint),
         is_certain: false,
     }
 }
 
-fn listen_on_all(endpoint: SocketAddr) -> String {
+fn listen_on_all_remedy(endpoint: SocketAddr) -> String {
     let all = if endpoint.is_ipv4() {
         "0.0.0.0"
     } else {
@@ -264,9 +264,9 @@ mod tests {
             (ipv4, "0.0.0.0:8080", "as in ServicePort_8080"),
         ] {
             let sockets = Vec::from_iter(listeners.split(' ').map(|text| text.parse().unwrap()));
-            let state = match judge(endpoint.parse().unwrap(), &sockets) {
+            let state = match evaluate_endpoint(endpoint.parse().unwrap(), &sockets) {
                 PortState::Settled => "settled".to_owned(),
-                PortState::Awaited => "awaited".to_owned(),
+                PortState::NotListening => "awaited".to_owned(),
                 PortState::Faulty(fault) => format!("{}: {}", fault.cause, fault.remedy),
             };
             assert!(state.contains(expected), "{listeners}: {state}");

@@ -24,13 +24,13 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(super) struct NamedPorts {
     /// Ports that have accepted no connection yet.
-    awaited: Vec<Address>,
+    pending: Vec<Address>,
     /// The ports that refused connections in the last test.
     refusing: Option<Vec<u16>>,
 }
 
 impl NamedPorts {
-    pub(super) fn of(service: &Service) -> Self {
+    pub(super) fn from_service(service: &Service) -> Self {
         let ports = service.port_list().iter();
         let named = ports.filter(|port| port.is_named() && port.protocol() == Some(Protocol::Tcp));
         let addresses = named.map(|port| Address {
@@ -38,14 +38,14 @@ impl NamedPorts {
             port: port.port,
         });
         Self {
-            awaited: addresses.take(PORTS_MAX).collect(),
+            pending: addresses.take(PORTS_MAX).collect(),
             // Instances outside projects have nothing to report.
             refusing: (!service.traits.is_in_project()).then(Vec::new),
         }
     }
 
     pub(super) fn are_open(&self) -> bool {
-        self.awaited.is_empty()
+        self.pending.is_empty()
     }
 
     /// Tests the ports that are not open yet. Returns those that refuse connections, if that list
@@ -53,7 +53,7 @@ impl NamedPorts {
     pub(super) async fn test(&mut self, probe: &mut impl Probe) -> Option<Vec<u16>> {
         let deadline = Instant::now() + TIMEOUT;
         let mut refusing = Vec::new();
-        for address in std::mem::take(&mut self.awaited) {
+        for address in std::mem::take(&mut self.pending) {
             let check = Check::Tcp {
                 address: address.clone(),
                 container: None,
@@ -68,17 +68,17 @@ impl NamedPorts {
                 .refusing
                 .iter()
                 .any(|ports| ports.contains(&address.port));
-            if has_refused || is_refusal(&failure) {
+            if has_refused || is_connection_refused(&failure) {
                 refusing.push(address.port);
             }
-            self.awaited.push(address);
+            self.pending.push(address);
         }
         let before = self.refusing.replace(refusing.clone());
         (before != self.refusing).then_some(refusing)
     }
 }
 
-fn is_refusal(failure: &ProbeFailure) -> bool {
+fn is_connection_refused(failure: &ProbeFailure) -> bool {
     let ProbeFailure::Tcp {
         cause: DialError::Connect { cause, .. },
         ..

@@ -23,7 +23,7 @@ use net::{
     bind_address, connector::Address, hairpin, half_open, http_client::url_address,
     interfaces::source_towards,
 };
-use sys::{backoff::Backoff, process::descriptors::is_shortage};
+use sys::{backoff::Backoff, process::descriptors::is_exhaustion};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -39,14 +39,14 @@ const FIRST_TIMEOUT: Duration = Duration::from_millis(250);
 /// Timeout of later tests, long enough for Linux to retransmit a lost SYN after 1 s.
 const TIMEOUT: Duration = Duration::from_millis(1500);
 /// Backoff between the tests of a port. It starts short, since a new server is about to listen.
-const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(3));
+const TEST_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(3));
 
 /// A port at the advertised address.
 type PortKey = (Protocol, u16);
 
 /// How this host reaches one of its own ports. All variants but `Local` use the advertised address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Way {
+enum NatPath {
     /// The first test is running.
     Untested,
     /// No process on this host is known to listen on the port.
@@ -68,7 +68,7 @@ enum Reply {
     FromElsewhere,
 }
 
-impl Way {
+impl NatPath {
     /// Returns the state after a test. `listener` is the local address on which a process listens.
     fn next(self, protocol: Protocol, listener: Option<IpAddr>, reply: Reply) -> Self {
         match (protocol, listener, reply) {
@@ -90,12 +90,12 @@ pub(super) struct NatPorts {
     /// configured explicitly, so it never changes.
     public: Option<IpAddr>,
     host_tx: watch::Sender<LocalHost>,
-    ways_tx: watch::Sender<BTreeMap<PortKey, Way>>,
-    ways_rx: watch::Receiver<BTreeMap<PortKey, Way>>,
-    tests: BTreeMap<PortKey, Test>,
+    paths_tx: watch::Sender<BTreeMap<PortKey, NatPath>>,
+    paths_rx: watch::Receiver<BTreeMap<PortKey, NatPath>>,
+    tests: BTreeMap<PortKey, PortTest>,
 }
 
-struct Test {
+struct PortTest {
     /// IDs of the instances that use the port.
     users: BTreeSet<String>,
     _task: AbortOnDropHandle<()>,
@@ -107,8 +107,8 @@ impl NatPorts {
         Self {
             public: Some(advertised).filter(|ip| !bind_address::is_present(*ip)),
             host_tx,
-            ways_tx,
-            ways_rx,
+            paths_tx: ways_tx,
+            paths_rx: ways_rx,
             tests: BTreeMap::new(),
         }
     }
@@ -116,26 +116,26 @@ impl NatPorts {
     /// Tests the ports of an instance, of its check and of its listener from now on.
     pub(super) fn add(&mut self, instance: &Instance, defaults: &CheckDefaults) {
         let Some(public) = self.public else { return };
-        let mut ports = self.offered(instance);
-        ports.extend(self.checked(instance, &check::plan(instance, defaults).check));
+        let mut ports = self.offered_ports(instance);
+        ports.extend(self.checked_ports(instance, &check::plan(instance, defaults).check));
         ports.extend(self.listener_port(instance));
-        ports.retain(|port| !self.may_be_of_agent(*port, &instance.service));
+        ports.retain(|port| !self.may_be_agent_socket(*port, &instance.service));
         self.release(&instance.service.id, &ports);
         for port in ports {
             let test = self.tests.entry(port).or_insert_with(|| {
-                self.ways_tx.send_if_modified(|ways| {
-                    ways.insert(port, Way::Untested);
+                self.paths_tx.send_if_modified(|ways| {
+                    ways.insert(port, NatPath::Untested);
                     false
                 });
                 let network = instance.own_network.as_ref();
                 let publisher = network.filter(|network| network.published.contains(&port.1));
-                let tester = Tester {
+                let tester = PortTester {
                     protocol: port.0,
                     public: SocketAddr::new(public, port.1),
                     container: publisher.and_then(|network| network.addresses.first().copied()),
                 };
-                let task = sys::task::spawn(tester.run(self.ways_tx.clone()));
-                Test {
+                let task = sys::task::spawn(tester.run(self.paths_tx.clone()));
+                PortTest {
                     users: BTreeSet::new(),
                     _task: AbortOnDropHandle::new(task),
                 }
@@ -152,7 +152,7 @@ impl NatPorts {
             }
         }
         for (port, _) in self.tests.extract_if(.., |_, test| test.users.is_empty()) {
-            self.ways_tx.send_modify(|ways| {
+            self.paths_tx.send_modify(|ways| {
                 ways.remove(&port);
             });
         }
@@ -161,23 +161,23 @@ impl NatPorts {
     /// Waits until the route to a port changes, and publishes the change for routing. Cancel safe.
     pub(super) async fn changed(&mut self) {
         // The sender is a field, so the channel stays open.
-        let _ = self.ways_rx.changed().await;
+        let _ = self.paths_rx.changed().await;
         self.publish();
     }
 
     /// Waits until every port has been tested, and publishes the results for routing.
-    pub(super) async fn settled(&self) {
+    pub(super) async fn wait_until_tested(&self) {
         let is_settled =
-            |ways: &BTreeMap<PortKey, Way>| ways.values().all(|way| *way != Way::Untested);
-        let _ = self.ways_tx.subscribe().wait_for(is_settled).await;
+            |ways: &BTreeMap<PortKey, NatPath>| ways.values().all(|way| *way != NatPath::Untested);
+        let _ = self.paths_tx.subscribe().wait_for(is_settled).await;
         self.publish();
     }
 
     /// Builds an instance's check plan, using the local address for ports that are reached locally.
     pub(super) fn plan(&self, instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
         let mut plan = check::plan(instance, defaults);
-        let checked = self.checked(instance, &plan.check);
-        if let Some(ip) = checked.iter().find_map(|port| self.local(*port)) {
+        let checked = self.checked_ports(instance, &plan.check);
+        if let Some(ip) = checked.iter().find_map(|port| self.local_ip(*port)) {
             let (mut instance, mut defaults) = (instance.clone(), defaults.clone());
             let ports = instance.service.ports.iter_mut().flatten();
             for port in ports.filter(|port| Service::address_of(port) == self.public) {
@@ -186,8 +186,8 @@ impl NatPorts {
             defaults.advertise_ip = ip;
             plan = check::plan(&instance, &defaults);
         }
-        let mut ports = checked.into_iter().chain(self.offered(instance));
-        plan.is_deferred = ports.any(|port| self.way(port) == Some(Way::Untested));
+        let mut ports = checked.into_iter().chain(self.offered_ports(instance));
+        plan.is_deferred = ports.any(|port| self.path(port) == Some(NatPath::Untested));
         plan
     }
 
@@ -195,14 +195,14 @@ impl NatPorts {
     pub(super) fn listener(&self, instance: &Instance) -> Option<String> {
         let port = self.listener_port(instance);
         let local =
-            port.and_then(|port| Some(listener_url(&self.local(port)?.to_string(), port.1)));
+            port.and_then(|port| Some(listener_url(&self.local_ip(port)?.to_string(), port.1)));
         local.or_else(|| instance.listener.clone())
     }
 
     fn publish(&self) {
         let mut local_ports = BTreeMap::new();
         for port in self.tests.keys() {
-            local_ports.extend(self.local(*port).map(|ip| (*port, ip)));
+            local_ports.extend(self.local_ip(*port).map(|ip| (*port, ip)));
         }
         self.host_tx.send_if_modified(|host| {
             let before = std::mem::replace(&mut host.local_ports, local_ports);
@@ -210,30 +210,30 @@ impl NatPorts {
         });
     }
 
-    fn way(&self, port: PortKey) -> Option<Way> {
-        self.ways_rx.borrow().get(&port).copied()
+    fn path(&self, port: PortKey) -> Option<NatPath> {
+        self.paths_rx.borrow().get(&port).copied()
     }
 
-    fn local(&self, port: PortKey) -> Option<IpAddr> {
-        match self.way(port)? {
-            Way::Local(ip) => Some(ip),
+    fn local_ip(&self, port: PortKey) -> Option<IpAddr> {
+        match self.path(port)? {
+            NatPath::Local(ip) => Some(ip),
             _ => None,
         }
     }
 
-    fn offered(&self, instance: &Instance) -> Vec<PortKey> {
+    fn offered_ports(&self, instance: &Instance) -> Vec<PortKey> {
         let ports = instance.service.public_ports();
         let ports = ports.filter(|port| port.is_offered() && self.is_public(&port.ip));
         Vec::from_iter(ports.filter_map(|port| Some((port.protocol()?, port.port))))
     }
 
     /// The ports that a check uses. A command may use any port of its instance.
-    fn checked(&self, instance: &Instance, check: &Check) -> Vec<PortKey> {
+    fn checked_ports(&self, instance: &Instance, check: &Check) -> Vec<PortKey> {
         let address = match check {
             Check::HttpGet { url, .. } => url_address(url),
             Check::Tcp { address, .. } => Some(address.clone()),
             Check::Grpc { target } => Some(target.address.clone()),
-            Check::External { .. } => return self.offered(instance),
+            Check::External { .. } => return self.offered_ports(instance),
             _ => None,
         };
         Vec::from_iter(address.and_then(|address| self.port_of(&address)))
@@ -254,7 +254,7 @@ impl NatPorts {
 
     /// Whether a local socket on this port may belong to the proxy or the agent's DNS server, which
     /// listen on all addresses in a bridged container.
-    fn may_be_of_agent(&self, (protocol, number): PortKey, service: &Service) -> bool {
+    fn may_be_agent_socket(&self, (protocol, number): PortKey, service: &Service) -> bool {
         let host = self.host_tx.borrow();
         let is_proxied = host.bind.is_some_and(|ip| ip.is_unspecified())
             && service.port_for_service_port(number, protocol).is_some();
@@ -263,18 +263,18 @@ impl NatPorts {
 }
 
 /// The repeated test of one port.
-struct Tester {
+struct PortTester {
     protocol: Protocol,
     public: SocketAddr,
     /// Address of the container that publishes the port.
     container: Option<IpAddr>,
 }
 
-impl Tester {
-    async fn run(self, ways_tx: watch::Sender<BTreeMap<PortKey, Way>>) {
-        let (mut way, mut pauses) = (Way::Untested, PAUSES);
+impl PortTester {
+    async fn run(self, ways_tx: watch::Sender<BTreeMap<PortKey, NatPath>>) {
+        let (mut way, mut pauses) = (NatPath::Untested, TEST_BACKOFF);
         let port = (self.protocol, self.public.port());
-        while way != Way::Forwarded {
+        while way != NatPath::Forwarded {
             let next = self.test(way).await;
             if next != way {
                 self.log(way, next);
@@ -284,21 +284,21 @@ impl Tester {
                     ways.entry(port).and_modify(|known| *known = next);
                 });
             }
-            sleep(pauses.next_pause()).await;
+            sleep(pauses.next_delay()).await;
         }
     }
 
-    async fn test(&self, way: Way) -> Way {
-        if !matches!(way, Way::Local(_)) && self.listener().await.is_none() {
+    async fn test(&self, way: NatPath) -> NatPath {
+        if !matches!(way, NatPath::Local(_)) && self.listener().await.is_none() {
             return way.next(self.protocol, None, Reply::None);
         }
         let limit = match way {
-            Way::Untested | Way::Unlistened => FIRST_TIMEOUT,
+            NatPath::Untested | NatPath::Unlistened => FIRST_TIMEOUT,
             _ => TIMEOUT,
         };
         let reply = match timeout(limit, self.reply(way)).await {
             Ok(Ok(reply)) => reply,
-            Ok(Err(error)) if is_shortage(&error) && way != Way::Untested => return way,
+            Ok(Err(error)) if is_exhaustion(&error) && way != NatPath::Untested => return way,
             Ok(Err(_)) | Err(_) => Reply::None,
         };
         // Look for the listener again: the server may have exited, which would explain a missing
@@ -310,16 +310,18 @@ impl Tester {
     /// port there.
     async fn listener(&self) -> Option<IpAddr> {
         let ip = source_towards(self.public.ip()).filter(|ip| *ip != self.public.ip())?;
-        let listens = hairpin::listens(self.protocol, SocketAddr::new(ip, self.public.port()));
+        let listens = hairpin::is_listening(self.protocol, SocketAddr::new(ip, self.public.port()));
         (timeout(FIRST_TIMEOUT, listens).await == Ok(true)).then_some(ip)
     }
 
-    async fn reply(&self, way: Way) -> std::io::Result<Reply> {
+    async fn reply(&self, way: NatPath) -> std::io::Result<Reply> {
         // Detecting a hairpin makes the kernel scan all its connections, so only do that once.
-        if way == Way::Hairpin {
-            return half_open::test(self.public).await.map(|()| Reply::FromHere);
+        if way == NatPath::Hairpin {
+            return half_open::probe(self.public)
+                .await
+                .map(|()| Reply::FromHere);
         }
-        let returns = hairpin::returns(self.public).await?;
+        let returns = hairpin::is_hairpinned(self.public).await?;
         Ok(
             match returns || self.container.is_some_and(hairpin::is_on_own_bridge) {
                 true => Reply::FromHere,
@@ -328,11 +330,11 @@ impl Tester {
         )
     }
 
-    fn log(&self, before: Way, after: Way) {
+    fn log(&self, before: NatPath, after: NatPath) {
         let (port, protocol) = (self.public, self.protocol.as_str());
         match (before, after) {
-            (_, Way::Local(at)) => info!(%port, protocol, %at, "reaching an own port locally"),
-            (Way::Local(_), _) => {
+            (_, NatPath::Local(at)) => info!(%port, protocol, %at, "reaching an own port locally"),
+            (NatPath::Local(_), _) => {
                 info!(%port, protocol, "reaching an own port at the advertised address again");
             }
             _ => {}
@@ -349,7 +351,7 @@ mod tests {
 
     #[test]
     fn port_is_local_only_with_a_listener_and_without_another_way() {
-        use {Protocol::*, Way::*};
+        use {NatPath::*, Protocol::*};
         let (here, local) = (Some(LOCAL), Local(LOCAL));
         for (before, protocol, listener, reply, after) in [
             (Untested, Tcp, None, Reply::None, Unlistened),
@@ -378,12 +380,12 @@ mod tests {
         let mut nat = NatPorts::new(public, watch::Sender::default());
         nat.public = Some(public);
         let ways = [
-            (32768, Way::Local(LOCAL)),
-            (81, Way::Hairpin),
-            (82, Way::Untested),
+            (32768, NatPath::Local(LOCAL)),
+            (81, NatPath::Hairpin),
+            (82, NatPath::Untested),
         ];
         let ways = ways.map(|(port, way)| ((Protocol::Tcp, port), way));
-        nat.ways_tx.send_replace(ways.into());
+        nat.paths_tx.send_replace(ways.into());
         let defaults =
             CheckDefaults::new(public, [192, 168, 168, 168].into(), "/", TIMEOUT, TIMEOUT);
         for (kind, args, check, is_deferred) in [

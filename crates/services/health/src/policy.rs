@@ -3,8 +3,8 @@
 
 use std::{ops::RangeInclusive, time::Duration};
 
-use discovery::{CheckSpec, Remark};
-use sys::text::values::{parse_duration, print_duration};
+use discovery::{CheckSpec, Diagnostic};
+use sys::text::values::{format_duration, parse_duration};
 
 /// Each setting's label, and its description for messages.
 pub(super) const INTERVAL: (&str, &str) = ("HealthCheckInterval", "health check interval");
@@ -39,16 +39,16 @@ pub(super) struct CheckPolicy {
 
 /// Parses an instance's policy settings. Missing and invalid ones are taken from `agent`, and
 /// invalid ones also yield a diagnostic.
-pub(super) fn read(spec: &CheckSpec, agent: CheckPolicy) -> (CheckPolicy, Vec<Remark>) {
+pub(super) fn from_spec(spec: &CheckSpec, agent: CheckPolicy) -> (CheckPolicy, Vec<Diagnostic>) {
     let mut bad = Vec::new();
     let mut duration = |name, text: &Option<String>, range: RangeInclusive<Duration>, agent| {
-        let [least, most] = [range.start(), range.end()].map(|limit| print_duration(*limit));
+        let [least, most] = [range.start(), range.end()].map(|limit| format_duration(*limit));
         let expected = format!(
             "a duration from {least} to {most} such as \"3s\"; using {}",
-            print_duration(agent)
+            format_duration(agent)
         );
         let parse = |text: &str| parse_duration(text).filter(|value| range.contains(value));
-        setting(name, text, parse, &expected, &mut bad).unwrap_or(agent)
+        parse_setting(name, text, parse, &expected, &mut bad).unwrap_or(agent)
     };
     let interval = duration(INTERVAL, &spec.interval, INTERVAL_RANGE, agent.interval);
     let timeout = duration(TIMEOUT, &spec.timeout, TIMEOUT_RANGE, agent.timeout);
@@ -60,7 +60,7 @@ pub(super) fn read(spec: &CheckSpec, agent: CheckPolicy) -> (CheckPolicy, Vec<Re
                 .ok()
                 .filter(|value| COUNT_RANGE.contains(value))
         };
-        setting(name, text, parse, &expected, &mut bad).unwrap_or(agent)
+        parse_setting(name, text, parse, &expected, &mut bad).unwrap_or(agent)
     };
     let rise = count(RISE, &spec.rise, agent.rise);
     let fall = count(FALL, &spec.fall, agent.fall);
@@ -77,12 +77,12 @@ pub(super) fn read(spec: &CheckSpec, agent: CheckPolicy) -> (CheckPolicy, Vec<Re
 
 /// Parses one setting. Returns `None` if it is unset or invalid, and adds a diagnostic to `bad` in
 /// the latter case.
-fn setting<T>(
+fn parse_setting<T>(
     (label, description): (&str, &str),
     text: &Option<String>,
     parse: impl Fn(&str) -> Option<T>,
     expected: &str,
-    bad: &mut Vec<Remark>,
+    bad: &mut Vec<Diagnostic>,
 ) -> Option<T> {
     let text = text
         .as_deref()
@@ -90,13 +90,13 @@ fn setting<T>(
         .filter(|text| !text.is_empty())?;
     parse(text).or_else(|| {
         let value: String = text.chars().take(VALUE_CHARS_MAX).collect();
-        let remark = Remark::new(format!(
+        let remark = Diagnostic::new(format!(
             "{description} ({label}) {value:?} is not {expected}"
         ));
         let seconds = format!("{text}s");
         bad.push(match parse(&seconds) {
-            Some(_) => remark.set(label, seconds),
-            None => remark.remove(label),
+            Some(_) => remark.set_label(label, seconds),
+            None => remark.remove_label(label),
         });
         None
     })
@@ -125,8 +125,11 @@ mod tests {
 
     #[test]
     fn instance_settings_override_agent_defaults() {
-        assert_eq!(read(&CheckSpec::default(), AGENT), (AGENT, Vec::new()));
-        assert_eq!(read(&spec("", " ", "", ""), AGENT), (AGENT, Vec::new()));
+        assert_eq!(from_spec(&CheckSpec::default(), AGENT), (AGENT, Vec::new()));
+        assert_eq!(
+            from_spec(&spec("", " ", "", ""), AGENT),
+            (AGENT, Vec::new())
+        );
         let policy = CheckPolicy {
             interval: Duration::from_secs(90),
             timeout: Duration::from_millis(500),
@@ -134,7 +137,7 @@ mod tests {
             fall: 100,
         };
         assert_eq!(
-            read(&spec("1m30s", "500ms", " 3", "100"), AGENT),
+            from_spec(&spec("1m30s", "500ms", " 3", "100"), AGENT),
             (policy, Vec::new())
         );
     }
@@ -155,7 +158,7 @@ mod tests {
         ] {
             let of = |setting| if setting == label { value } else { "" };
             let spec = spec(of("Interval"), of("Timeout"), of("Rise"), of("Fall"));
-            let (policy, bad) = read(&spec, AGENT);
+            let (policy, bad) = from_spec(&spec, AGENT);
             assert_eq!(policy, AGENT);
             assert_eq!(bad.len(), 1, "{bad:?}");
             let notice = bad[0].to_string();
@@ -163,7 +166,7 @@ mod tests {
             assert!(notice.contains(&fault), "{notice}");
             assert!(notice.ends_with(&format!("; using {instead}")), "{notice}");
         }
-        let (_, bad) = read(&spec("soon", "", "", ""), AGENT);
+        let (_, bad) = from_spec(&spec("soon", "", "", ""), AGENT);
         assert_eq!(
             bad[0].to_string(),
             "health check interval (HealthCheckInterval) \"soon\" is not a duration from 100ms to \
@@ -173,6 +176,6 @@ mod tests {
 
     #[test]
     fn all_invalid_settings_are_reported() {
-        assert_eq!(read(&spec("a", "b", "c", "d"), AGENT).1.len(), 4);
+        assert_eq!(from_spec(&spec("a", "b", "c", "d"), AGENT).1.len(), 4);
     }
 }

@@ -3,17 +3,17 @@
 use std::{future::Future, net::SocketAddr, time::Duration};
 
 use super::{
-    check::{Check, unreached},
+    check::{Check, unreachable_container_notice},
     grpc::{self, GrpcError},
     tcp::{self, ListenerState},
 };
-use discovery::{Crash, Remark};
+use discovery::{Crash, Diagnostic};
 use net::{
     connector::{Address, Deadline, DialError, Dialer},
     http_client::{HeaderMap, HttpClient, HttpError, without_credentials},
 };
-use sys::process::descriptors::is_caused_by_shortage;
-use sys::programs::{
+use sys::process::descriptors::is_caused_by_exhaustion;
+use sys::subprocess::{
     command::{self, CommandError},
     reaper::ProcessReaper,
 };
@@ -26,7 +26,7 @@ pub(super) struct ProbeSuccess {
     /// Beginning of the output.
     pub(super) output: String,
     /// A notice about a limitation of the check that only running it reveals.
-    pub(super) notice: Option<Remark>,
+    pub(super) notice: Option<Diagnostic>,
 }
 
 /// Reason why an instance is not healthy.
@@ -102,7 +102,7 @@ pub(super) enum ProbeFailure {
 
 impl ProbeFailure {
     /// Summarises the failure without quoting the check's arguments or output, which may be secret.
-    pub(super) fn verdict(&self) -> String {
+    pub(super) fn public_summary(&self) -> String {
         let verdict = match self {
             Self::Status { status, .. } => return format!("status {status}"),
             Self::External(CommandError::Failed { status, .. }) => return status.to_string(),
@@ -135,16 +135,16 @@ impl ProbeFailure {
     }
 
     /// Whether the check could not run because this host lacks file descriptors. It says nothing about the instance.
-    pub(super) fn is_shortage(&self) -> bool {
-        is_caused_by_shortage(self)
+    pub(super) fn is_fd_shortage(&self) -> bool {
+        is_caused_by_exhaustion(self)
     }
 
     /// Whether a server accepted the connection of an HTTP check.
-    pub(super) fn is_answer(&self) -> bool {
+    pub(super) fn has_responded(&self) -> bool {
         matches!(
             self,
             Self::Status { .. }
-                | Self::Http(HttpError::Answer { .. } | HttpError::OtherProtocol { .. })
+                | Self::Http(HttpError::InvalidResponse { .. } | HttpError::OtherProtocol { .. })
         )
     }
 
@@ -174,7 +174,7 @@ pub(super) struct Prober {
     dialer: Dialer,
     orphans: ProcessReaper,
     /// Whether the container's address is known to lead to another container; see
-    /// [`tcp::listener`].
+    /// [`tcp::check_listener`].
     is_foreign: bool,
 }
 
@@ -259,7 +259,7 @@ impl Prober {
         may_confirm: bool,
         deadline: Deadline,
     ) -> Result<ProbeSuccess, ProbeFailure> {
-        let tested = self.dialer.test(address, deadline).await;
+        let tested = self.dialer.probe(address, deadline).await;
         let fail = |cause| ProbeFailure::Tcp {
             address: address.clone(),
             cause,
@@ -270,7 +270,7 @@ impl Prober {
             return Ok(success);
         }
         let published = may_confirm.then_some(published);
-        let state = tcp::listener(published, endpoints, deadline, &mut self.is_foreign).await;
+        let state = tcp::check_listener(published, endpoints, deadline, &mut self.is_foreign).await;
         let state = state.map_err(|cause| {
             let address = endpoints[0];
             fail(DialError::Connect { address, cause })
@@ -283,7 +283,9 @@ impl Prober {
                     endpoint,
                 });
             }
-            ListenerState::Unreached(reason) => success.notice = Some(unreached(&reason)),
+            ListenerState::Unreached(reason) => {
+                success.notice = Some(unreachable_container_notice(&reason));
+            }
         }
         Ok(success)
     }

@@ -47,8 +47,13 @@ impl Schedule {
     /// A new instance's retries are timed from the end of the check, so that checks that time out
     /// do not run back to back. Steady checks are timed from the start, so that slow ones are not
     /// less frequent.
-    pub(super) fn due(&mut self, started: Instant, ended: Instant, healthy: bool) -> Instant {
-        let pause = self.retry.as_mut().map(Backoff::next_pause);
+    pub(super) fn next_check_at(
+        &mut self,
+        started: Instant,
+        ended: Instant,
+        healthy: bool,
+    ) -> Instant {
+        let pause = self.retry.as_mut().map(Backoff::next_delay);
         if let Some(pause) = pause.filter(|pause| !healthy && *pause < self.interval) {
             return ended + pause;
         }
@@ -70,7 +75,7 @@ mod tests {
         let now = Instant::now();
         outcomes
             .into_iter()
-            .map(|healthy| (schedule.due(now, now, healthy) - now).as_millis())
+            .map(|healthy| (schedule.next_check_at(now, now, healthy) - now).as_millis())
             .collect()
     }
 
@@ -108,11 +113,17 @@ mod tests {
         let slow = Duration::from_millis(2999);
         let mut schedule = Schedule::new(INTERVAL, "a");
         assert_eq!(
-            schedule.due(start, start + slow, false),
+            schedule.next_check_at(start, start + slow, false),
             start + slow + RETRY_FIRST
         );
-        assert_eq!(schedule.due(start, start + slow, true), start + slow);
-        assert_eq!(schedule.due(start, start + slow, true), start + INTERVAL);
+        assert_eq!(
+            schedule.next_check_at(start, start + slow, true),
+            start + slow
+        );
+        assert_eq!(
+            schedule.next_check_at(start, start + slow, true),
+            start + INTERVAL
+        );
     }
 
     #[test]
@@ -120,7 +131,7 @@ mod tests {
         let interval = Duration::from_millis(20);
         let mut schedule = Schedule::new(interval, "a");
         let now = Instant::now();
-        assert!(schedule.due(now, now, false) <= now + interval);
-        assert_eq!(schedule.due(now, now, false), now + interval);
+        assert!(schedule.next_check_at(now, now, false) <= now + interval);
+        assert_eq!(schedule.next_check_at(now, now, false), now + interval);
     }
 }

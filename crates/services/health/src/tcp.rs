@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use net::{connector::Deadline, half_open};
-use sys::process::descriptors::is_shortage;
+use sys::process::descriptors::is_exhaustion;
 
 /// Timeout for connecting to the container. Over a local Docker bridge, that takes microseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -42,7 +42,7 @@ pub(super) enum ListenerState {
 ///
 /// # Errors
 /// Fails if this host is out of file descriptors. The container's state is then unknown.
-pub(super) async fn listener(
+pub(super) async fn check_listener(
     published: Option<SocketAddr>,
     endpoints: &[SocketAddr],
     deadline: Deadline,
@@ -54,12 +54,12 @@ pub(super) async fn listener(
     for (tried, endpoint) in endpoints.iter().enumerate() {
         let left = until.saturating_duration_since(Instant::now());
         let share = left / u32::try_from(endpoints.len() - tried).unwrap_or(u32::MAX);
-        match timeout(share, half_open::test(*endpoint)).await {
+        match timeout(share, half_open::probe(*endpoint)).await {
             Ok(Ok(())) => {
                 *is_foreign = false;
                 return Ok(ListenerState::Present);
             }
-            Ok(Err(error)) if is_shortage(&error) => return Err(error),
+            Ok(Err(error)) if is_exhaustion(&error) => return Err(error),
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 refused = Some(*endpoint);
             }
@@ -87,7 +87,7 @@ async fn holds_open(published: SocketAddr, deadline: Deadline) -> io::Result<boo
     let until = deadline.at.min(Instant::now() + CLOSE_TIMEOUT);
     let mut stream = match timeout_at(until, TcpStream::connect(published)).await {
         Ok(Ok(stream)) => stream,
-        Ok(Err(error)) if is_shortage(&error) => return Err(error),
+        Ok(Err(error)) if is_exhaustion(&error) => return Err(error),
         _ => return Ok(false),
     };
     let read = timeout_at(until, stream.read(&mut [0])).await;
@@ -128,7 +128,8 @@ mod tests {
             let mut states = Vec::new();
             for _ in 0..2 {
                 let deadline = Deadline::after(Duration::from_secs(30));
-                let state = listener(Some(address), endpoints, deadline, &mut is_foreign).await;
+                let state =
+                    check_listener(Some(address), endpoints, deadline, &mut is_foreign).await;
                 states.push(state.unwrap());
             }
             states

@@ -11,7 +11,7 @@ use std::time::Duration;
 use net::http_client::HttpError;
 
 use super::{
-    check::{Check, Trial},
+    check::{Check, HttpTrial},
     probe::{Probe, ProbeFailure, ProbeSuccess},
 };
 
@@ -19,30 +19,33 @@ type ProbeResult = Result<ProbeSuccess, ProbeFailure>;
 
 /// Which check suits a port, according to one result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum TrialVerdict {
     Undecided,
     Request,
     Fallback,
 }
 
-impl Trial {
-    /// Runs the request once. With [`Verdict::Fallback`], the result is that of the fallback.
+impl HttpTrial {
+    /// Runs the request once. With [`TrialVerdict::Fallback`], the result is that of the fallback.
     pub(super) async fn run(
         &self,
         probe: &mut impl Probe,
         request: &Check,
         limit: Duration,
-    ) -> (Verdict, ProbeResult) {
+    ) -> (TrialVerdict, ProbeResult) {
         // Test TCP first: Docker's userland proxy closes connections while the server is still
         // starting, just as PostgreSQL does after an HTTP request.
         if self.is_unlabelled
             && let Err(failure) = probe.run(&self.fallback, limit).await
         {
-            return (Verdict::Undecided, Err(failure));
+            return (TrialVerdict::Undecided, Err(failure));
         }
         let result = probe.run(request, limit).await;
         match self.verdict(&result) {
-            Verdict::Fallback => (Verdict::Fallback, probe.run(&self.fallback, limit).await),
+            TrialVerdict::Fallback => (
+                TrialVerdict::Fallback,
+                probe.run(&self.fallback, limit).await,
+            ),
             verdict => (verdict, result),
         }
     }
@@ -50,16 +53,16 @@ impl Trial {
     /// A service only falls back to TCP on proof that it does not speak HTTP, since a TCP check
     /// would send clients to a broken HTTP server. An unlabelled container has no clients, and only
     /// keeps the HTTP check if that passes.
-    fn verdict(&self, result: &ProbeResult) -> Verdict {
+    fn verdict(&self, result: &ProbeResult) -> TrialVerdict {
         match result {
-            Ok(_) => Verdict::Request,
-            Err(failure) if failure.is_shortage() => Verdict::Undecided,
-            Err(ProbeFailure::Http(HttpError::OtherProtocol { .. })) => Verdict::Fallback,
-            Err(ProbeFailure::Status { .. }) if !self.is_unlabelled => Verdict::Request,
+            Ok(_) => TrialVerdict::Request,
+            Err(failure) if failure.is_fd_shortage() => TrialVerdict::Undecided,
+            Err(ProbeFailure::Http(HttpError::OtherProtocol { .. })) => TrialVerdict::Fallback,
+            Err(ProbeFailure::Status { .. }) if !self.is_unlabelled => TrialVerdict::Request,
             // The server may still be starting.
-            Err(ProbeFailure::Status { status: 500.., .. }) => Verdict::Undecided,
-            Err(_) if self.is_unlabelled => Verdict::Fallback,
-            Err(_) => Verdict::Undecided,
+            Err(ProbeFailure::Status { status: 500.., .. }) => TrialVerdict::Undecided,
+            Err(_) if self.is_unlabelled => TrialVerdict::Fallback,
+            Err(_) => TrialVerdict::Undecided,
         }
     }
 }

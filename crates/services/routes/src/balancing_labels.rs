@@ -8,7 +8,7 @@ use catalog::{ClaimState, Port, Service, Status, Sticky};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Endpoint, PortKey, port_ownership::Rank};
+use super::{Endpoint, PortKey, port_ownership::ClaimRank};
 
 /// A route's load-balancing settings. Only the built-in proxy serves a route that has them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,7 +17,7 @@ pub struct Balancing {
     /// The session affinity; `None` if it is not set or does not suit the proxy mode.
     pub sticky: Option<Sticky>,
     /// Whether connections are closed once their instance leaves
-    /// [`Routes::lasting`](super::Routes::lasting).
+    /// [`Routes::retained_instances`](super::Routes::retained_instances).
     pub closes: bool,
     /// Draining instances, which get the requests whose cookies name them.
     pub draining: Vec<Endpoint>,
@@ -32,14 +32,18 @@ pub fn instance_token(hostname: &str, id: &str) -> u64 {
 
 impl Balancing {
     /// Returns the settings of a service with these instances; `None` if none has one of the labels.
-    pub(super) fn of<'a>(instances: impl Iterator<Item = &'a Service> + Clone) -> Option<Self> {
+    pub(super) fn from_instances<'a>(
+        instances: impl Iterator<Item = &'a Service> + Clone,
+    ) -> Option<Self> {
         let sticky = instances
             .clone()
             .filter(|instance| instance.traits.sticky().is_some());
         let sticky = sticky
-            .min_by_key(|instance| age(instance))
+            .min_by_key(|instance| age_rank(instance))
             .and_then(|instance| instance.traits.sticky());
-        let closes = instances.clone().any(|instance| instance.traits.closes());
+        let closes = instances
+            .clone()
+            .any(|instance| instance.traits.closes_connections());
         let has_backup = instances
             .into_iter()
             .any(|instance| instance.traits.is_backup());
@@ -66,11 +70,12 @@ impl Balancing {
 
 /// Whether an instance is on standby: it is a backup, and a healthy primary or an older healthy
 /// backup serves one of its ports.
-pub(super) fn stands_by<'a>(
+pub(super) fn is_standby_instance<'a>(
     instance: &Service,
     mut others: impl Iterator<Item = &'a Service>,
 ) -> bool {
-    let precedes = |other: &Service| !other.traits.is_backup() || age(other) < age(instance);
+    let precedes =
+        |other: &Service| !other.traits.is_backup() || age_rank(other) < age_rank(instance);
     instance.traits.is_backup()
         && others.any(|other| {
             other.is_alive()
@@ -82,7 +87,7 @@ pub(super) fn stands_by<'a>(
 
 /// Whether two instances offer the same port.
 pub(super) fn share_a_port(one: &Service, other: &Service) -> bool {
-    offered(one).any(|own| offered(other).any(|port| port == own))
+    offered_ports(one).any(|own| offered_ports(other).any(|port| port == own))
 }
 
 /// Whether the instance's status allows its open connections to continue.
@@ -90,7 +95,7 @@ pub(super) fn keeps_connections(instance: &Service) -> bool {
     !matches!(instance.status, Status::Unhealthy | Status::Tombstone)
 }
 
-fn offered(instance: &Service) -> impl Iterator<Item = PortKey> {
+fn offered_ports(instance: &Service) -> impl Iterator<Item = PortKey> {
     let ports = instance
         .port_list()
         .iter()
@@ -98,6 +103,6 @@ fn offered(instance: &Service) -> impl Iterator<Item = PortKey> {
     ports.filter_map(|port: &Port| Some((port.protocol()?, port.service_port)))
 }
 
-fn age(instance: &Service) -> Rank<'_> {
-    Rank::of(ClaimState::Holding, instance)
+fn age_rank(instance: &Service) -> ClaimRank<'_> {
+    ClaimRank::new(ClaimState::Holding, instance)
 }

@@ -7,7 +7,7 @@ use catalog::{Protocol, Service, Snapshot};
 
 use super::{
     Endpoint, Exclusion, ExclusionReason,
-    balancing_labels::stands_by,
+    balancing_labels::is_standby_instance,
     instance_address::{is_host_address, is_loopback},
 };
 
@@ -22,7 +22,7 @@ pub fn udp_endpoints(
     let instances = snapshot.services().chain(snapshot.silent_instances());
     for service in instances.filter(|service| service.is_alive()) {
         let others = snapshot.services().chain(snapshot.silent_instances());
-        if stands_by(service, others.map(AsRef::as_ref)) {
+        if is_standby_instance(service, others.map(AsRef::as_ref)) {
             continue;
         }
         if is_second_copy(service, excluded) {

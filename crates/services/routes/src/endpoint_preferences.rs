@@ -7,7 +7,7 @@ use catalog::{LocalHost, LocalityPolicy, Snapshot};
 
 use super::{
     Endpoint, PortKey, Route,
-    locality::{Preference, Surroundings},
+    locality::{LocalityMap, LocalityPreference},
 };
 
 /// Identity of a route.
@@ -19,13 +19,13 @@ pub(super) enum RouteKey {
 
 /// State of the routes with a preference for near instances.
 #[derive(Debug, Default)]
-pub(super) struct Preferences {
-    by_route: BTreeMap<RouteKey, Preference>,
+pub(super) struct EndpointPreferences {
+    by_route: BTreeMap<RouteKey, LocalityPreference>,
     /// The cluster's topology. Only set while some route has a preference.
-    surroundings: Option<Surroundings>,
+    surroundings: Option<LocalityMap>,
 }
 
-impl Preferences {
+impl EndpointPreferences {
     /// Weights a route's endpoints, and moves those that get no traffic to the reserve. While
     /// traffic ramps back up to nearby instances, returns the route with its final weights.
     pub(super) fn arrange(
@@ -63,18 +63,18 @@ impl Preferences {
     ) -> Option<Route> {
         let around = &*self
             .surroundings
-            .get_or_insert_with(|| Surroundings::of(snapshot));
+            .get_or_insert_with(|| LocalityMap::from_snapshot(snapshot));
         let known = self.by_route.get_mut(&key);
         let Some(preference) = known.filter(|preference| preference.policy == policy) else {
             self.by_route
-                .insert(key, Preference::new(policy, route, around));
+                .insert(key, LocalityPreference::new(policy, route, around));
             return None;
         };
         let mut after_return = route.clone();
         preference.update(route, around, now);
         preference.next_step(now)?;
         // A new preference has no ramp-up in progress, so it yields the final weights.
-        Preference::new(policy, &mut after_return, around);
+        LocalityPreference::new(policy, &mut after_return, around);
         Some(after_return)
     }
 
@@ -83,7 +83,7 @@ impl Preferences {
     }
 
     /// Returns the routes to recompute, because the topology changed or a ramp-up is in progress.
-    pub(super) fn due(&mut self, snapshot: &Snapshot, now: Instant) -> Vec<RouteKey> {
+    pub(super) fn due_routes(&mut self, snapshot: &Snapshot, now: Instant) -> Vec<RouteKey> {
         if self.by_route.is_empty() {
             self.surroundings = None;
             return Vec::new();
@@ -91,7 +91,7 @@ impl Preferences {
         let topology = self.surroundings.as_ref().map(|around| around.topology);
         let is_changed = topology != Some(snapshot.topology);
         if is_changed {
-            self.surroundings = Some(Surroundings::of(snapshot));
+            self.surroundings = Some(LocalityMap::from_snapshot(snapshot));
         }
         let routes = self.by_route.iter();
         let routes =

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use catalog::{LocalHost, Status};
 
 use super::{
-    Destination, GuestTarget, Onward, Target, instance_address::announced_address,
+    Destination, GuestTarget, NextHop, TunnelTarget, instance_address::announced_address,
     offered_ports::ServiceInstances,
 };
 
@@ -23,7 +23,10 @@ pub(super) fn guest_targets(
     if guests.is_empty() {
         return targets;
     }
-    for offer in services.values().flat_map(ServiceInstances::served) {
+    for offer in services
+        .values()
+        .flat_map(ServiceInstances::routable_offers)
+    {
         let instance = &offer.service;
         if !guests.values().any(|guest| guest.only.allows(instance)) {
             continue;
@@ -42,12 +45,12 @@ pub(super) fn guest_targets(
             let Destination {
                 address, tunnel, ..
             } = offered.destination;
-            let target = Target {
+            let target = TunnelTarget {
                 protocol: *protocol,
                 address: announced_address(instance, *protocol, offered.destination.instance()),
                 residence: None,
             };
-            let onward = Onward {
+            let onward = NextHop {
                 protocol: *protocol,
                 address,
                 tunnel,

@@ -4,14 +4,14 @@ use std::net::{IpAddr, SocketAddr};
 
 use catalog::{LocalHost, Port, Protocol, Service};
 
-use super::{ExclusionReason, Target};
+use super::{ExclusionReason, TunnelTarget};
 
 /// Returns the address of a port as its record has it.
 pub(super) fn target(
     service: &Service,
     port: &Port,
     protocol: Protocol,
-) -> Result<Target, ExclusionReason> {
+) -> Result<TunnelTarget, ExclusionReason> {
     if protocol == Protocol::Tcp && service.mode().is_none() {
         return Err(ExclusionReason::UnknownMode(service.proxy_mode.clone()));
     }
@@ -23,7 +23,7 @@ pub(super) fn target(
         return Err(ExclusionReason::NoPort);
     }
     let address = SocketAddr::new(ip, port.port);
-    Ok(Target {
+    Ok(TunnelTarget {
         protocol,
         address,
         residence: None,
@@ -31,7 +31,7 @@ pub(super) fn target(
 }
 
 /// Returns the announced address of the port that this host reaches at `way`. The inverse of
-/// [`LocalHost::way_to`].
+/// [`LocalHost::local_address_for`].
 pub fn announced_address(service: &Service, protocol: Protocol, way: SocketAddr) -> SocketAddr {
     let ports = service.port_list().iter();
     let ports = ports.filter(|port| port.port == way.port() && port.protocol() == Some(protocol));
@@ -56,13 +56,13 @@ pub fn is_loopback(ip: &IpAddr) -> bool {
 /// from its own host. `is_loopback_shared` means that all hosts are on one machine.
 pub(super) fn is_host_only(
     port: &Port,
-    target: Target,
+    target: TunnelTarget,
     host: &LocalHost,
     is_loopback_shared: bool,
 ) -> bool {
     match target.address.ip() {
         _ if port.is_private() => false,
         ip if is_loopback(&ip) => !is_loopback_shared,
-        ip => host.is_inner(ip),
+        ip => host.is_host_local_address(ip),
     }
 }

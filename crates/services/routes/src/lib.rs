@@ -51,22 +51,22 @@ mod wire_format;
 
 pub use balancing_labels::{Balancing, instance_token};
 pub use cow_port_map::PortMap;
-pub use data_homes::{DATA_PART, restore_advice};
+pub use data_homes::{DATA_COMPONENT, restore_advice};
 pub use dns_udp_endpoints::udp_endpoints;
 pub use instance_address::{announced_address, is_loopback};
-pub use missing_services::{is_counterpart, other_project};
-pub use offered_ports::addresses_of;
+pub use missing_services::{is_counterpart, other_project_problem};
+pub use offered_ports::public_tcp_addresses;
 pub use port_ownership::{
-    CheckResult, Contender, LocalClaimState, LocalClaims, Program, RESERVED_FOR,
+    ClaimCheckResult, LocalClaimState, LocalClaimant, LocalClaims, RESERVED_FOR, Workload,
 };
-pub use port_placement::{Intake, Placement};
-pub use project_problems::{MODE_PART, REDEPLOY};
+pub use port_placement::{Intake, PortPlacement};
+pub use project_problems::{MODE_COMPONENT, REDEPLOY_REMEDY};
 pub use project_routes::{Availability, NamedService, NamedServices};
 pub use router::Router;
 pub use scrape_targets::{ScrapeTarget, ScrapeTargets, scrape_port};
-pub use tunnels::{Destination, GuestTarget, Onward, Target, Tunneled, Tunnels};
-pub use unrouted_problems::{PrivatePort, only_backups};
-pub use view::{RouteDeriver, View, routing_begins};
+pub use tunnels::{Destination, GuestTarget, NextHop, TunnelTarget, TunneledPort, Tunnels};
+pub use unrouted_problems::{PrivatePort, only_backups_problem};
+pub use view::{RouteDeriver, View, wait_for_routing};
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -75,7 +75,7 @@ use std::{
     sync::Arc,
 };
 
-use catalog::{Port, Protocol, ProxyMode, Residence, Snapshot};
+use catalog::{AddressOwnership, Port, Protocol, ProxyMode, Snapshot};
 use serde::{Deserialize, Serialize};
 
 /// Input of the data planes, derived from one snapshot.
@@ -91,18 +91,18 @@ pub struct Routes {
     pub scrapes: Arc<ScrapeTargets>,
     /// For services with `OnUnhealthy=close`, the tokens of the instances that may keep their
     /// connections. Stored outside the routes, since connections outlive routes.
-    pub lasting: Arc<BTreeSet<u64>>,
-    /// Former addresses of the instances in `lasting`, with their tokens. Connections to these
+    pub retained_instances: Arc<BTreeSet<u64>>,
+    /// Former addresses of the instances in `retained_instances`, with their tokens. Connections to these
     /// addresses must be closed.
     pub former_addresses: Arc<BTreeSet<(u64, IpAddr)>>,
     /// A [`Route::home_token`] for each recorded home. Connections to a home last as long as its token, whatever its health.
     pub homes: Arc<BTreeSet<u64>>,
     /// Vacant ports in tcp mode, which have no route. Their clients must be refused explicitly,
     /// since a process on this host may listen on the same port number.
-    pub vacant: Arc<BTreeMap<PortKey, Placement>>,
+    pub vacant: Arc<BTreeMap<PortKey, PortPlacement>>,
     /// The routes that TCP ports will have once traffic has fully ramped back up to their nearby
     /// instances.
-    pub after_return: PortMap<Route>,
+    pub after_ramp_up: PortMap<Route>,
     /// Instances that are not routed although they offer a ServicePort, with the reason: alive ones, and others whose port
     /// or mode belongs to other instances. Sorted.
     pub excluded: Vec<Exclusion>,
@@ -135,7 +135,7 @@ pub struct Route {
     /// others; otherwise only their sticky sessions wait.
     pub silent: Vec<Endpoint>,
     /// Which proxy on this host serves the port, and how clients reach that proxy.
-    pub placement: Placement,
+    pub placement: PortPlacement,
     /// Whether an instance has a private port or needs a tunnel, healthy or not. Only the built-in proxy serves such routes.
     pub is_private: bool,
     /// Present if an instance has `Sticky`, `SidecarBackup` or `OnUnhealthy`.
@@ -175,7 +175,7 @@ impl Route {
             .home
             .as_ref()
             .filter(|home| **home == endpoint.hostname)?;
-        Some(data_homes::token(&self.service, home))
+        Some(data_homes::home_token(&self.service, home))
     }
 
     /// See [`Balancing::draining`].
@@ -202,10 +202,10 @@ pub struct Endpoint {
     pub address: SocketAddr,
     /// The instance behind the tunnel, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub tunnel: Option<Tunneled>,
-    /// See [`Target::residence`].
+    pub tunnel: Option<TunneledPort>,
+    /// See [`TunnelTarget::residence`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub residence: Option<Residence>,
+    pub residence: Option<AddressOwnership>,
     /// Share of the traffic relative to the other endpoints of the route, 1 to 255.
     pub weight: u8,
 }
@@ -319,7 +319,7 @@ impl fmt::Display for ExclusionReason {
 
 impl Routes {
     /// Returns the routes with an endpoint, by ServicePort.
-    pub fn served(&self) -> impl Iterator<Item = (u16, &Arc<Route>)> {
+    pub fn served_routes(&self) -> impl Iterator<Item = (u16, &Arc<Route>)> {
         let by_port = self.by_port.iter().map(|(port, route)| (*port, route));
         by_port.filter(|(_, route)| !route.is_vacant())
     }
@@ -355,14 +355,14 @@ impl Routes {
     }
 
     /// Routes of one protocol.
-    pub fn of_protocol(&self, protocol: Protocol) -> &PortMap<Route> {
+    pub fn for_protocol(&self, protocol: Protocol) -> &PortMap<Route> {
         match protocol {
             Protocol::Tcp => &self.by_port,
             Protocol::Udp => &self.udp,
         }
     }
 
-    fn of_protocol_mut(&mut self, protocol: Protocol) -> &mut PortMap<Route> {
+    fn for_protocol_mut(&mut self, protocol: Protocol) -> &mut PortMap<Route> {
         match protocol {
             Protocol::Tcp => &mut self.by_port,
             Protocol::Udp => &mut self.udp,
@@ -370,7 +370,7 @@ impl Routes {
     }
 
     /// Adds a port to [`Self::vacant`], or removes it. Consecutive routes share that map until it changes.
-    fn set_vacancy(&mut self, port: PortKey, placement: Option<Placement>) {
+    fn set_vacancy(&mut self, port: PortKey, placement: Option<PortPlacement>) {
         if self.vacant.get(&port) == placement.as_ref() {
             return;
         }
@@ -384,7 +384,7 @@ impl Routes {
     /// Returns the routes that the built-in proxy serves alongside HAProxy or Envoy: all UDP ports,
     /// and the TCP ports that are private or on which the external proxy must not listen.
     #[must_use]
-    pub fn fallback(&self) -> Self {
+    pub fn for_builtin_proxy(&self) -> Self {
         let mut vacant = BTreeMap::clone(&self.vacant);
         vacant.retain(|(protocol, _), placement| {
             *protocol == Protocol::Udp || placement.needs_builtin()
@@ -396,7 +396,7 @@ impl Routes {
             udp: self.udp.clone(),
             named: self.named.clone(),
             scrapes: self.scrapes.clone(),
-            lasting: self.lasting.clone(),
+            retained_instances: self.retained_instances.clone(),
             former_addresses: self.former_addresses.clone(),
             homes: self.homes.clone(),
             host: self.host,
@@ -410,10 +410,10 @@ impl Routes {
     pub fn without_tunnels(&self) -> Self {
         let mut routes = self.clone();
         for protocol in [Protocol::Tcp, Protocol::Udp] {
-            let all = self.of_protocol(protocol).iter();
+            let all = self.for_protocol(protocol).iter();
             for (port, route) in all.filter(|(_, route)| route.is_private) {
                 let route = route.filtered(|endpoint| endpoint.tunnel.is_none());
-                let routes = routes.of_protocol_mut(protocol);
+                let routes = routes.for_protocol_mut(protocol);
                 match route.is_vacant() && route.mode == ProxyMode::Tcp {
                     true => routes.remove(port),
                     false => routes.insert(*port, Arc::new(route)),
@@ -428,7 +428,7 @@ impl Routes {
     #[must_use]
     pub fn with_final_weights(&self) -> Self {
         let mut routes = self.clone();
-        for (port, route) in &self.after_return {
+        for (port, route) in &self.after_ramp_up {
             routes.by_port.insert(*port, route.clone());
         }
         routes
@@ -447,7 +447,7 @@ impl Routes {
     }
 
     /// Derives the routes of a snapshot. Pure: the same snapshot gives the same routes on every host.
-    pub fn of(snapshot: &Snapshot) -> Self {
+    pub fn from_snapshot(snapshot: &Snapshot) -> Self {
         let mut router = Router::default();
         router.follow(snapshot);
         router.routes

@@ -6,11 +6,11 @@
 //! An instance's even share is what it would get if all hosts sent equally many requests, spread
 //! over all instances by weight. So the preference weakens when few nearby instances are healthy,
 //! and no host needs to know another's load: each computes what all hosts send, in widening
-//! [locality tiers](Circles) (host, zone, region, cluster). The instances in a tier first serve
+//! [locality tiers](LocalityTiers) (host, zone, region, cluster). The instances in a tier first serve
 //! that tier's hosts, as far as the narrower tiers have left requests and capacity. Instances that
 //! get no requests are the reserve, which a data plane uses when no other instance responds.
 //!
-//! When nearby instances come back, their share ramps up over [`RETURN_TIME`]. When they leave, the
+//! When nearby instances come back, their share ramps up over [`RAMP_UP_TIME`]. When they leave, the
 //! change is immediate.
 
 use std::{
@@ -28,12 +28,12 @@ use super::{Endpoint, Route};
 const OVERLOAD_MAX: f64 = 2.0;
 /// Capacity assumed for a full instance, as a fraction of its limit, since the other instances may
 /// only be ramping up.
-const ROOM_MIN: f64 = 1e-6;
+const CAPACITY_MIN: f64 = 1e-6;
 /// A distance whose share of the requests is at most this gets none.
-const PART_MIN: f64 = 0.001;
+const SHARE_MIN: f64 = 0.001;
 /// Duration of the ramp-up to nearby instances that have come back, and its number of steps.
-const RETURN_TIME: Duration = Duration::from_secs(10);
-const RETURN_STEPS: u32 = 5;
+const RAMP_UP_TIME: Duration = Duration::from_secs(10);
+const RAMP_UP_STEPS: u32 = 5;
 /// Maximum weight of an endpoint, and the approximate sum of all weights, when weights are computed
 /// from the shares. The kernel has 1,024 round-robin slots per service.
 const WEIGHT_MAX: f64 = 255.0;
@@ -42,28 +42,28 @@ const WEIGHTS_SUM: f64 = 1000.0;
 const LEVELS: usize = 4;
 
 /// Cumulative share of the requests that goes to the instances within each distance.
-type Parts = [f64; LEVELS];
+type CumulativeShares = [f64; LEVELS];
 
 /// The IDs of a host's locality tiers: the host itself, its zone, its region and the cluster. An
 /// unknown zone or region is replaced by the next narrower tier.
-type Circles = [usize; LEVELS];
+type LocalityTiers = [usize; LEVELS];
 /// The IDs of the tier that contains all hosts, and of an empty one.
-const CLUSTER: usize = 0;
-const NOBODY: usize = 1;
+const CLUSTER_TIER: usize = 0;
+const EMPTY_TIER: usize = 1;
 
 /// The cluster's hosts, grouped into locality tiers.
 #[derive(Debug)]
-pub(super) struct Surroundings {
+pub(super) struct LocalityMap {
     /// The version of the membership from which this was built.
     pub(super) topology: u64,
     hostname: Arc<str>,
-    circles: BTreeMap<Arc<str>, Circles>,
+    circles: BTreeMap<Arc<str>, LocalityTiers>,
     /// Number of hosts in each tier, by tier ID.
     hosts: Vec<f64>,
 }
 
-impl Surroundings {
-    pub(super) fn of(snapshot: &Snapshot) -> Self {
+impl LocalityMap {
+    pub(super) fn from_snapshot(snapshot: &Snapshot) -> Self {
         let mut hosts = vec![0.0; 2];
         let mut places = BTreeMap::new();
         let mut circles = BTreeMap::new();
@@ -88,7 +88,7 @@ impl Surroundings {
                     name => *places.entry(("", name)).or_insert_with(new),
                 };
             }
-            let around = [host, zone, region, CLUSTER];
+            let around = [host, zone, region, CLUSTER_TIER];
             circles.insert(name.clone(), around);
             let mut different = around.to_vec();
             different.dedup();
@@ -105,63 +105,68 @@ impl Surroundings {
     }
 
     /// Returns a host's locality tiers, as far as they matter for this policy.
-    fn circles(&self, hostname: &str, policy: LocalityPolicy) -> Circles {
+    fn tiers(&self, hostname: &str, policy: LocalityPolicy) -> LocalityTiers {
         // The records of a host can arrive before it is a member.
-        let unknown = [NOBODY, NOBODY, NOBODY, CLUSTER];
+        let unknown = [EMPTY_TIER, EMPTY_TIER, EMPTY_TIER, CLUSTER_TIER];
         let circles = self.circles.get(hostname).copied().unwrap_or(unknown);
         match policy {
             LocalityPolicy::Host => circles,
             // Ignore the host tier. A host with an unknown zone does not form a zone of its own.
-            LocalityPolicy::Zone => {
-                circles.map(|circle| if circle == circles[0] { NOBODY } else { circle })
-            }
+            LocalityPolicy::Zone => circles.map(|circle| {
+                if circle == circles[0] {
+                    EMPTY_TIER
+                } else {
+                    circle
+                }
+            }),
         }
     }
 }
 
 /// The locality state of one route.
 #[derive(Debug)]
-pub(super) struct Preference {
+pub(super) struct LocalityPreference {
     pub(super) policy: LocalityPolicy,
-    parts: Parts,
+    parts: CumulativeShares,
     /// The ramp-up in progress: its start time, and the shares before it.
-    returning: Option<(Instant, Parts)>,
+    ramp_up: Option<(Instant, CumulativeShares)>,
 }
 
-impl Preference {
+impl LocalityPreference {
     /// Weights the endpoints of a new route by locality.
-    pub(super) fn new(policy: LocalityPolicy, route: &mut Route, around: &Surroundings) -> Self {
-        let division = Division::of(policy, route, around);
+    pub(super) fn new(policy: LocalityPolicy, route: &mut Route, around: &LocalityMap) -> Self {
+        let division = TrafficSplit::compute(policy, route, around);
         let parts = division.parts;
         division.apply(route, &parts, around);
         Self {
             policy,
             parts,
-            returning: None,
+            ramp_up: None,
         }
     }
 
     /// Reweights the endpoints of a changed route, ramping up gradually to nearby instances.
-    pub(super) fn update(&mut self, route: &mut Route, around: &Surroundings, now: Instant) {
-        let division = Division::of(self.policy, route, around);
+    pub(super) fn update(&mut self, route: &mut Route, around: &LocalityMap, now: Instant) {
+        let division = TrafficSplit::compute(self.policy, route, around);
         let wanted = division.parts;
-        let grows = |parts: &Parts| wanted.iter().zip(parts).any(|(new, old)| *new > old + 0.01);
-        let (since, before) = match self.returning {
+        let grows =
+            |parts: &CumulativeShares| wanted.iter().zip(parts).any(|(new, old)| *new > old + 0.01);
+        let (since, before) = match self.ramp_up {
             Some(returning) => returning,
             None => (now, self.parts),
         };
         let steps = now.saturating_duration_since(since).as_secs_f64()
-            / (RETURN_TIME / RETURN_STEPS).as_secs_f64();
-        let progress = (steps.floor() + 1.0) / f64::from(RETURN_STEPS + 1);
+            / (RAMP_UP_TIME / RAMP_UP_STEPS).as_secs_f64();
+        let progress = (steps.floor() + 1.0) / f64::from(RAMP_UP_STEPS + 1);
         if grows(&self.parts) && progress < 1.0 {
-            self.returning = Some((since, before));
+            self.ramp_up = Some((since, before));
             for ((part, before), wanted) in self.parts.iter_mut().zip(before).zip(wanted) {
                 *part = wanted.min(before + (wanted - before).max(0.0) * progress);
             }
             // The widest tier always covers all requests.
             self.parts[LEVELS - 1] = 1.0;
         } else {
-            self.returning = None;
+            self.ramp_up = None;
             self.parts = wanted;
         }
         division.apply(route, &self.parts, around);
@@ -169,8 +174,8 @@ impl Preference {
 
     /// Time of the next ramp-up step.
     pub(super) fn next_step(&self, now: Instant) -> Option<Instant> {
-        let (since, _) = self.returning?;
-        let step = RETURN_TIME / RETURN_STEPS;
+        let (since, _) = self.ramp_up?;
+        let step = RAMP_UP_TIME / RAMP_UP_STEPS;
         let passed = now.saturating_duration_since(since).as_millis() / step.as_millis();
         Some(since + step * (u32::try_from(passed).unwrap_or(u32::MAX).saturating_add(1)))
     }
@@ -179,40 +184,40 @@ impl Preference {
 /// An endpoint as seen from this host. Load is measured in units of one host's requests.
 struct Candidate {
     endpoint: Endpoint,
-    circles: Circles,
+    circles: LocalityTiers,
     distance: usize,
     /// The load assigned to the endpoint so far, and its remaining capacity.
     load: f64,
-    room: f64,
+    capacity: f64,
     /// First the endpoint's capacity for this host's requests, later the share that it gets.
     share: f64,
 }
 
 /// The distribution of requests over a route's endpoints, by the rule in the module documentation.
-struct Division {
+struct TrafficSplit {
     candidates: Vec<Candidate>,
-    parts: Parts,
+    parts: CumulativeShares,
 }
 
-impl Division {
-    fn of(policy: LocalityPolicy, route: &mut Route, around: &Surroundings) -> Self {
-        let own = around.circles(&around.hostname, policy);
+impl TrafficSplit {
+    fn compute(policy: LocalityPolicy, route: &mut Route, around: &LocalityMap) -> Self {
+        let own = around.tiers(&around.hostname, policy);
         let endpoints = std::mem::take(&mut route.endpoints);
         let weights: f64 = endpoints
             .iter()
             .map(|endpoint| f64::from(endpoint.weight))
             .sum();
-        let limit = OVERLOAD_MAX * around.hosts[CLUSTER] / weights;
+        let limit = OVERLOAD_MAX * around.hosts[CLUSTER_TIER] / weights;
         let candidate = |endpoint: Endpoint| {
-            let circles = around.circles(&endpoint.hostname, policy);
+            let circles = around.tiers(&endpoint.hostname, policy);
             let mut levels = 0..LEVELS - 1;
             let distance =
-                levels.find(|level| circles[*level] == own[*level] && own[*level] != NOBODY);
+                levels.find(|level| circles[*level] == own[*level] && own[*level] != EMPTY_TIER);
             Candidate {
                 circles,
                 distance: distance.unwrap_or(LEVELS - 1),
                 load: 0.0,
-                room: limit * f64::from(endpoint.weight),
+                capacity: limit * f64::from(endpoint.weight),
                 share: 0.0,
                 endpoint,
             }
@@ -228,7 +233,7 @@ impl Division {
                 let hosts = around.hosts[circle];
                 let (waiting, room) = circles.entry(circle).or_insert((hosts, 0.0));
                 *waiting -= candidate.load;
-                *room += candidate.room;
+                *room += candidate.capacity;
             }
             if let Some((waiting, room)) = circles.get(&own[level])
                 && *waiting > 0.0
@@ -238,13 +243,13 @@ impl Division {
             for candidate in &mut candidates {
                 if candidate.distance == level {
                     candidate.share = candidate
-                        .room
-                        .max(ROOM_MIN * (candidate.load + candidate.room));
+                        .capacity
+                        .max(CAPACITY_MIN * (candidate.load + candidate.capacity));
                 }
                 let (waiting, room) = circles[&candidate.circles[level]];
-                let answered = candidate.room * (waiting.max(0.0) / room).min(1.0);
+                let answered = candidate.capacity * (waiting.max(0.0) / room).min(1.0);
                 candidate.load += answered;
-                candidate.room -= answered;
+                candidate.capacity -= answered;
             }
             1.0 - left
         });
@@ -252,7 +257,7 @@ impl Division {
     }
 
     /// Sets each endpoint's weight. Endpoints with weight zero become the reserve.
-    fn apply(mut self, route: &mut Route, parts: &Parts, around: &Surroundings) {
+    fn apply(mut self, route: &mut Route, parts: &CumulativeShares, around: &LocalityMap) {
         let mut given = 0.0;
         for (level, part) in parts.iter().enumerate() {
             let group = self.candidates.iter_mut();
@@ -261,7 +266,7 @@ impl Division {
                 .collect();
             let room: f64 = group.iter().map(|candidate| candidate.share).sum();
             // The requests for a distance without an instance go to the next one.
-            let requests = if room > 0.0 && part - given > PART_MIN {
+            let requests = if room > 0.0 && part - given > SHARE_MIN {
                 part - std::mem::replace(&mut given, *part)
             } else {
                 0.0
@@ -292,7 +297,7 @@ impl Division {
                 // If the shares are proportional to the configured weights, keep those.
                 endpoint.weight
             } else {
-                (candidate.share / unit + threshold(&around.hostname, &endpoint)) as u8
+                (candidate.share / unit + rounding_offset(&around.hostname, &endpoint)) as u8
             };
             if weight == 0 {
                 route.reserve.push(endpoint);
@@ -308,7 +313,7 @@ impl Division {
 
 /// Returns a fraction from 0 to 1 to add to a weight before truncating it. It differs between
 /// hosts, so that together they give each endpoint its share, even one below the smallest weight.
-fn threshold(hostname: &str, endpoint: &Endpoint) -> f64 {
+fn rounding_offset(hostname: &str, endpoint: &Endpoint) -> f64 {
     let mut hasher = DefaultHasher::new();
     (hostname, &endpoint.hostname, &endpoint.id).hash(&mut hasher);
     hasher.finish() as f64 / u64::MAX as f64
@@ -316,31 +321,31 @@ fn threshold(hostname: &str, endpoint: &Endpoint) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use catalog::{Locality, Now, ProxyMode, State, Timestamp, Upkeep};
+    use catalog::{CatalogState, ExpiryPolicy, Locality, Now, ProxyMode, Timestamp};
     use proptest::prelude::*;
 
     use super::*;
 
     /// Builds the topology as seen from `own`. A host's zone is the first letter of its name; `x`
     /// means unknown.
-    fn cluster_of(own: &str, names: &[&str]) -> Surroundings {
-        let mut state = State::new(own, "test");
+    fn cluster_of(own: &str, names: &[&str]) -> LocalityMap {
+        let mut state = CatalogState::new(own, "test");
         let now = Now {
             wall: Timestamp::EPOCH,
             monotonic: Instant::now(),
         };
         for name in names {
-            state.member_up(name, Upkeep::Membership, now);
+            state.member_up(name, ExpiryPolicy::Membership, now);
             let locality = Locality {
                 zone: name[..1].to_owned(),
                 region: "north".to_owned(),
             };
             state.set_locality(name, (!name.starts_with('x')).then_some(locality));
         }
-        Surroundings::of(state.snapshot())
+        LocalityMap::from_snapshot(state.snapshot())
     }
 
-    fn cluster(names: &[&str]) -> Surroundings {
+    fn cluster(names: &[&str]) -> LocalityMap {
         cluster_of("a1", names)
     }
 
@@ -375,7 +380,7 @@ mod tests {
 
     fn divided(policy: LocalityPolicy, hosts: &[&str]) -> Route {
         let mut route = route(hosts);
-        Preference::new(policy, &mut route, &cluster(&SIX));
+        LocalityPreference::new(policy, &mut route, &cluster(&SIX));
         route
     }
 
@@ -408,7 +413,7 @@ mod tests {
         let around = cluster(&SIX);
         let start = Instant::now();
         let mut first = route(&SIX);
-        let mut preference = Preference::new(LocalityPolicy::Zone, &mut first, &around);
+        let mut preference = LocalityPreference::new(LocalityPolicy::Zone, &mut first, &around);
         let mut percent = |hosts: &[&str], seconds: u64| {
             let mut route = route(hosts);
             let now = start + Duration::from_secs(seconds);
@@ -434,7 +439,7 @@ mod tests {
         let around = cluster_of("x1", &hosts);
         for (policy, used) in [(LocalityPolicy::Zone, 3), (LocalityPolicy::Host, 1)] {
             let mut route = route(&hosts);
-            Preference::new(policy, &mut route, &around);
+            LocalityPreference::new(policy, &mut route, &around);
             assert_eq!(route.endpoints.len(), used, "{policy:?}");
             assert!(
                 route
@@ -450,7 +455,7 @@ mod tests {
         let mut loads = vec![0.0; route.endpoints.len()];
         for host in hosts {
             let mut seen = route.clone();
-            Preference::new(policy, &mut seen, &cluster_of(host, hosts));
+            LocalityPreference::new(policy, &mut seen, &cluster_of(host, hosts));
             let weight = |endpoint: &Endpoint| f64::from(endpoint.weight);
             let total: f64 = seen.endpoints.iter().map(weight).sum();
             for endpoint in &seen.endpoints {
@@ -470,7 +475,7 @@ mod tests {
         let others = (0..249).map(|n| hosts[1 + n % 99]);
         let route = numbered(&[&hosts[..1], &others.collect::<Vec<_>>()].concat());
         let mut seen = route.clone();
-        Preference::new(LocalityPolicy::Host, &mut seen, &cluster_of("a0", &hosts));
+        LocalityPreference::new(LocalityPolicy::Host, &mut seen, &cluster_of("a0", &hosts));
         let (shares, _) = shares(&seen);
         let own = shares.iter().find(|share| share.0 == "a0").unwrap().1;
         assert!((77..=83).contains(&own), "{own} %, not 80 %");

@@ -5,11 +5,11 @@
 
 use catalog::{ClaimState, LocalityPolicy, Port};
 
-use super::{Balancing, Endpoint, Route, offered_ports::Claim, port_ownership::Rank};
+use super::{Balancing, Endpoint, Route, offered_ports::Claim, port_ownership::ClaimRank};
 
 /// Prefers `hostname`'s own loopback instance in a route, unless the service's labels ask for
 /// another distribution.
-pub(super) fn prefer_own(route: &mut Route, claims: &[Claim], hostname: &str) {
+pub(super) fn prefer_local_instance(route: &mut Route, claims: &[Claim], hostname: &str) {
     let is_on_loopback = |endpoint: &Endpoint| {
         let address = endpoint.destination().instance();
         let is_endpoint = |port: &Port| port.port == address.port() && port.is_tunnel_to_loopback();
@@ -22,7 +22,7 @@ pub(super) fn prefer_own(route: &mut Route, claims: &[Claim], hostname: &str) {
     let is_own = |endpoint: &Endpoint| endpoint.hostname == hostname;
     let mut endpoints = route.endpoints.iter();
     let has_own = endpoints.any(|endpoint| is_own(endpoint) && is_on_loopback(endpoint));
-    if !has_own || is_spread(route, claims) {
+    if !has_own || is_balanced_across_hosts(route, claims) {
         return;
     }
     let is_foreign = |endpoint: &mut Endpoint| !is_own(endpoint) && is_on_loopback(endpoint);
@@ -32,9 +32,9 @@ pub(super) fn prefer_own(route: &mut Route, claims: &[Claim], hostname: &str) {
 
 /// Whether a hash chooses the instance, or the oldest instance has `Locality` set to `any` or
 /// `zone`.
-fn is_spread(route: &Route, claims: &[Claim]) -> bool {
+fn is_balanced_across_hosts(route: &Route, claims: &[Claim]) -> bool {
     let instances = claims.iter().map(|claim| &*claim.service);
-    let oldest = instances.min_by_key(|instance| Rank::of(ClaimState::Holding, instance));
+    let oldest = instances.min_by_key(|instance| ClaimRank::new(ClaimState::Holding, instance));
     route.balancing.as_deref().is_some_and(Balancing::is_hashed)
         || oldest.is_some_and(|oldest| {
             oldest.traits.is_used_anywhere() || oldest.locality == Some(LocalityPolicy::Zone)

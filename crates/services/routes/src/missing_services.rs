@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use catalog::{LocalHost, Snapshot};
-use problem::{Code, Problem, shell_word};
+use problem::{Code, Problem, shell_quote};
 
 use super::{NamedServices, data_homes::restore_advice};
 
@@ -18,22 +18,27 @@ pub(super) fn problems(
     let called = host.projects.stand_ins.iter();
     let missing = called.filter(|name| !named.contains_key(*name));
     let problems = missing.filter_map(|name| {
-        let problem = departed_home(name, host, snapshot)
-            .or_else(|| misnamed(name, host, snapshot))
-            .or_else(|| host.projects.blocking.contains(name).then(|| awaited(name)))?;
-        Some(problem.about(name).coded(Code::MissingService))
+        let problem = departed_home_problem(name, host, snapshot)
+            .or_else(|| misnamed_project_problem(name, host, snapshot))
+            .or_else(|| {
+                host.projects
+                    .blocking
+                    .contains(name)
+                    .then(|| blocked_callers_problem(name))
+            })?;
+        Some(problem.about(name).with_code(Code::MissingService))
     });
     problems.collect()
 }
 
-fn missing(name: &str) -> Problem {
+fn missing_service_problem(name: &str) -> Problem {
     Problem::failed("compose", format!("no host runs {name}"))
-        .run(format!("sidecar explain {}", shell_word(name)))
+        .run(format!("sidecar explain {}", shell_quote(name)))
 }
 
 /// Reports a service whose home has left the cluster or was forgotten. Unlike a dead host's
 /// records, such a host's records soon disappear.
-fn departed_home(name: &str, host: &LocalHost, snapshot: &Snapshot) -> Option<Problem> {
+fn departed_home_problem(name: &str, host: &LocalHost, snapshot: &Snapshot) -> Option<Problem> {
     // Without a gossip key, it is this host that is outside the cluster. Advice to restore the data
     // would then create a second copy.
     if host.tunnel_keys.is_empty() {
@@ -45,13 +50,20 @@ fn departed_home(name: &str, host: &LocalHost, snapshot: &Snapshot) -> Option<Pr
     };
     let home = host.homes.host_of(name).filter(|home| !is_listed(home))?;
     let cause = format!("the agent of {home}, which has its data, has stopped or left");
-    Some(missing(name).because(cause).fix(restore_advice(name)))
+    Some(
+        missing_service_problem(name)
+            .because(cause)
+            .fix(restore_advice(name)),
+    )
 }
 
-fn misnamed(name: &str, host: &LocalHost, snapshot: &Snapshot) -> Option<Problem> {
-    let services = host.projects.awaited.get(name)?;
+fn misnamed_project_problem(name: &str, host: &LocalHost, snapshot: &Snapshot) -> Option<Problem> {
+    let services = host.projects.pending.get(name)?;
     // A service that is listed but stopped is not misnamed.
-    if snapshot.listed().any(|record| record.name == name) {
+    if snapshot
+        .services_including_departed()
+        .any(|record| record.name == name)
+    {
         return None;
     }
     let mut records = snapshot.services().filter(|record| !record.is_tombstone());
@@ -63,14 +75,14 @@ fn misnamed(name: &str, host: &LocalHost, snapshot: &Snapshot) -> Option<Problem
             record.traits.project_services(),
         )
     })?;
-    Some(other_project(name, &other.name, &other.hostname))
+    Some(other_project_problem(name, &other.name, &other.hostname))
 }
 
 /// Reports a missing service that containers are waiting for. Only a warning, since hosts are
 /// deployed in any order.
-fn awaited(name: &str) -> Problem {
-    missing(name)
-        .demoted()
+fn blocked_callers_problem(name: &str) -> Problem {
+    missing_service_problem(name)
+        .into_warning()
         .because("containers are waiting to connect to it")
         .fix("start it on its host, or place it on a host and deploy again")
 }
@@ -93,7 +105,7 @@ pub fn is_counterpart<'a>(
 
 /// The warning for a service that no host runs, while `host` runs its [counterpart](is_counterpart). The two may also be
 /// staging and production, which only the operator knows.
-pub fn other_project(name: &str, other: &str, host: &str) -> Problem {
+pub fn other_project_problem(name: &str, other: &str, host: &str) -> Problem {
     let [project, other_project] =
         [name, other].map(|name| name.rsplit_once('/').map_or(name, |(project, _)| project));
     Problem::warning("compose", format!("no host runs {name}, but {host} runs {other}"))

@@ -7,27 +7,29 @@ use std::{
 };
 
 use catalog::{
-    ClaimState, LocalityPolicy, Port, Protocol, ProxyMode, Service, Silence, Status, Sticky,
+    ClaimState, LocalityPolicy, Port, Protocol, ProxyMode, Service, SilenceStage, Status, Sticky,
 };
 
 use super::{
     Availability, Destination, Endpoint, Exclusion, ExclusionReason, NamedService, PortKey, Route,
-    Target,
-    balancing_labels::{Balancing, instance_token, keeps_connections, share_a_port, stands_by},
+    TunnelTarget,
+    balancing_labels::{
+        Balancing, instance_token, is_standby_instance, keeps_connections, share_a_port,
+    },
     instance_address::target,
-    port_ownership::{self, Rank},
+    port_ownership::{self, ClaimRank},
     project_routes::{accepts_as_fallback, uses_fallbacks},
 };
 
 /// Existing instances of one service, healthy or not, and the decisions that depend on them alone.
 #[derive(Debug, Default)]
 pub(super) struct ServiceInstances {
-    pub(super) offers: Vec<Offer>,
+    pub(super) offers: Vec<InstancePorts>,
     /// Claims of UDP ports, and of TCP ports by the instances with the service's mode.
     pub(super) claims: BTreeMap<PortKey, Vec<Claim>>,
     pub(super) excluded: Vec<Exclusion>,
-    /// This service's entries in [`Routes::lasting`](super::Routes::lasting).
-    pub(super) lasting: Vec<u64>,
+    /// This service's entries in [`Routes::retained_instances`](super::Routes::retained_instances).
+    pub(super) retained_instances: Vec<u64>,
     /// This service's entries in [`Routes::former_addresses`](super::Routes::former_addresses).
     pub(super) former_addresses: Vec<(u64, IpAddr)>,
     /// See [`NamedService::home`].
@@ -37,10 +39,10 @@ pub(super) struct ServiceInstances {
 
 /// The offered ports of one existing instance.
 #[derive(Debug)]
-pub(super) struct Offer {
+pub(super) struct InstancePorts {
     pub(super) service: Arc<Service>,
     /// Set if the instance's host is [silent](catalog::SilentHost).
-    pub(super) silence: Option<Silence>,
+    pub(super) silence: Option<SilenceStage>,
     pub(super) mode: Option<ProxyMode>,
     pub(super) addresses: Vec<(PortKey, OfferedPort)>,
     /// Named ports, by their port number in the container.
@@ -67,19 +69,19 @@ pub(super) struct OfferedPort {
 
 impl ServiceInstances {
     /// Returns the offers of all instances, except second copies of the service's data.
-    pub(super) fn served(&self) -> impl Iterator<Item = &Offer> + Clone {
+    pub(super) fn routable_offers(&self) -> impl Iterator<Item = &InstancePorts> + Clone {
         let offers = self.offers.iter();
-        offers.filter(|offer| self.home_instead_of(&offer.service).is_none())
+        offers.filter(|offer| self.home_if_second_copy(&offer.service).is_none())
     }
 
-    /// Returns the records behind [`Self::served`], including instances that this host cannot
+    /// Returns the records behind [`Self::routable_offers`], including instances that this host cannot
     /// reach.
     fn records(&self) -> impl Iterator<Item = &Service> + Clone {
-        self.served().map(|offer| &*offer.service)
+        self.routable_offers().map(|offer| &*offer.service)
     }
 
     /// Returns the home of the service, if the instance is a second copy of its data.
-    fn home_instead_of(&self, instance: &Service) -> Option<&str> {
+    fn home_if_second_copy(&self, instance: &Service) -> Option<&str> {
         let home = self.home.as_deref()?;
         (instance.traits.needs_home() && instance.hostname != home).then_some(home)
     }
@@ -90,7 +92,7 @@ impl ServiceInstances {
     pub(super) fn select_home(&mut self, recorded: Option<&str>) {
         let instances = self.offers.iter().map(|offer| &*offer.service);
         let copies = instances.filter(|instance| instance.traits.needs_home());
-        let oldest = copies.min_by_key(|instance| Rank::of(ClaimState::Holding, instance));
+        let oldest = copies.min_by_key(|instance| ClaimRank::new(ClaimState::Holding, instance));
         self.home = oldest.map(|oldest| recorded.unwrap_or(&oldest.hostname).to_owned());
         self.is_home_recorded = recorded.is_some();
     }
@@ -110,8 +112,8 @@ impl ServiceInstances {
         let mode = first
             .filter(|first| modes.all(|mode| mode == *first))
             .unwrap_or(ProxyMode::Tcp);
-        let is_standby = |instance: &Service| stands_by(instance, self.records());
-        let mut balancing = Balancing::of(self.records());
+        let is_standby = |instance: &Service| is_standby_instance(instance, self.records());
+        let mut balancing = Balancing::from_instances(self.records());
         if let Some(balancing) = &mut balancing {
             balancing
                 .sticky
@@ -135,12 +137,12 @@ impl ServiceInstances {
             home: self.home.clone().filter(|_| self.is_home_recorded),
             ..Route::default()
         };
-        self.set_silent_aside(&mut route);
+        self.separate_silent_instances(&mut route);
         route
     }
 
     /// Takes the instances of silent hosts out of a route that has others, and lists those for which clients wait.
-    fn set_silent_aside(&self, route: &mut Route) {
+    fn separate_silent_instances(&self, route: &mut Route) {
         let mut hosts = BTreeSet::new();
         for offer in self.offers.iter().filter(|offer| offer.silence.is_some()) {
             hosts.insert(offer.service.hostname.as_str());
@@ -165,48 +167,53 @@ impl ServiceInstances {
 
     /// Whether an instance's host is confirmed silent and another instance takes its clients.
     /// Clients of a sticky service are not moved.
-    fn is_replaced(&self, offer: &Offer) -> bool {
-        let replaces = |other: &Offer| {
+    fn is_replaced(&self, offer: &InstancePorts) -> bool {
+        let replaces = |other: &InstancePorts| {
             other.silence.is_none()
                 && other.service.is_alive()
                 && share_a_port(&offer.service, &other.service)
-                && !stands_by(&other.service, self.records())
+                && !is_standby_instance(&other.service, self.records())
         };
         let is_sticky = || {
-            let sticky = Balancing::of(self.records()).and_then(|balancing| balancing.sticky);
+            let sticky =
+                Balancing::from_instances(self.records()).and_then(|balancing| balancing.sticky);
             sticky.is_some_and(|sticky| !sticky.needs_http() || offer.mode != Some(ProxyMode::Tcp))
         };
-        offer.silence == Some(Silence::Confirmed) && self.served().any(replaces) && !is_sticky()
+        offer.silence == Some(SilenceStage::Confirmed)
+            && self.routable_offers().any(replaces)
+            && !is_sticky()
     }
 
     /// Decides which connections may stay open. Returns whether that has changed.
-    pub(super) fn update_lasting(&mut self) -> bool {
-        let closes = self.records().any(|instance| instance.traits.closes());
+    pub(super) fn update_retained(&mut self) -> bool {
+        let closes = self
+            .records()
+            .any(|instance| instance.traits.closes_connections());
         let instances = self
-            .served()
+            .routable_offers()
             .filter(|offer| closes && !self.is_replaced(offer));
-        let instances = instances
-            .map(|offer| &*offer.service)
-            .filter(|instance| keeps_connections(instance) && !stands_by(instance, self.records()));
+        let instances = instances.map(|offer| &*offer.service).filter(|instance| {
+            keeps_connections(instance) && !is_standby_instance(instance, self.records())
+        });
         let (mut lasting, mut former) = (Vec::new(), Vec::new());
         for instance in instances {
             let token = instance_token(&instance.hostname, &instance.id);
             lasting.push(token);
             former.extend(instance.traits.former_addresses().map(|ip| (token, ip)));
         }
-        let is_changed = self.lasting != lasting || self.former_addresses != former;
-        (self.lasting, self.former_addresses) = (lasting, former);
+        let is_changed = self.retained_instances != lasting || self.former_addresses != former;
+        (self.retained_instances, self.former_addresses) = (lasting, former);
         is_changed
     }
 
     /// Returns the service's named routes, if any instance is part of a project. `arrange` applies
     /// this host's preferences to each.
-    pub(super) fn named(
+    pub(super) fn named_routes(
         &self,
         name: &str,
         mut arrange: impl FnMut(PortKey, &mut Route, &[Claim]),
     ) -> Option<NamedService> {
-        let is_in_project = |offer: &&Offer| offer.service.traits.is_in_project();
+        let is_in_project = |offer: &&InstancePorts| offer.service.traits.is_in_project();
         self.offers.iter().find(is_in_project)?;
         let mut named = NamedService {
             home: self.home.clone(),
@@ -214,14 +221,14 @@ impl ServiceInstances {
         };
         let mut ports = BTreeMap::<PortKey, Vec<Claim>>::new();
         let uses_fallbacks = uses_fallbacks(self.records());
-        for offer in self.served().filter(is_in_project) {
+        for offer in self.routable_offers().filter(is_in_project) {
             let service = &offer.service;
             if service.traits.has_data() {
                 named.data_hosts.insert(service.hostname.clone());
             }
             let has_ports = service.port_list().iter().any(Port::is_named);
             if !has_ports || !offer.named.is_empty() {
-                named.availability = named.availability.max(Availability::of(service));
+                named.availability = named.availability.max(Availability::from_instance(service));
             }
             for &(port, offered) in &offer.named {
                 let mut service = service.clone();
@@ -251,7 +258,7 @@ impl ServiceInstances {
             let mut alive = claims.iter().filter(|claim| claim.service.is_alive());
             if port.0 == Protocol::Tcp
                 && !route.is_vacant()
-                && alive.all(|claim| claim.service.traits.refuses(port.1))
+                && alive.all(|claim| claim.service.traits.is_refusing_port(port.1))
             {
                 named.refused.push(port);
             }
@@ -262,7 +269,7 @@ impl ServiceInstances {
 
     /// Decides the mode of the service. Instances with another mode are left out. UDP ports have no mode.
     pub(super) fn select_mode(&mut self) {
-        let tcp_claims = self.served().flat_map(|offer| {
+        let tcp_claims = self.routable_offers().flat_map(|offer| {
             let addresses = offer.addresses.iter();
             let tcp = addresses.filter(|(port, _)| port.0 == Protocol::Tcp);
             tcp.map(|(_, offered)| (offered.claim_state, &*offer.service))
@@ -272,7 +279,7 @@ impl ServiceInstances {
         let mut claims = BTreeMap::<_, Vec<_>>::new();
         for offer in &self.offers {
             excluded.extend_from_slice(&offer.rejected);
-            if let Some(home) = self.home_instead_of(&offer.service) {
+            if let Some(home) = self.home_if_second_copy(&offer.service) {
                 let reason = ExclusionReason::SecondCopy(home.to_owned());
                 excluded.push(exclusion(&offer.service, (Protocol::Tcp, 0), reason));
                 continue;
@@ -293,7 +300,7 @@ impl ServiceInstances {
     }
 }
 
-impl Offer {
+impl InstancePorts {
     /// Returns the instance's ports that have a ServicePort, followed by its named ports.
     pub(super) fn ports(&self) -> impl Iterator<Item = &(PortKey, OfferedPort)> {
         self.addresses.iter().chain(&self.named)
@@ -308,9 +315,9 @@ impl Offer {
     /// Collects all claims that can receive traffic. An instance is reported as excluded from a
     /// ServicePort only when it is alive and none of its ports can serve it. `destination` returns
     /// where this host connects to reach a port.
-    pub(super) fn of(
+    pub(super) fn from_record(
         service: &Arc<Service>,
-        destination: impl Fn(&Port, Target) -> Result<Destination, ExclusionReason>,
+        destination: impl Fn(&Port, TunnelTarget) -> Result<Destination, ExclusionReason>,
     ) -> Self {
         let mut addresses = Vec::new();
         let mut named = Vec::new();
@@ -352,8 +359,8 @@ impl Offer {
 }
 
 /// Returns the public TCP addresses of an instance by ServicePort, as if it were alive and its service owned the ports.
-pub fn addresses_of(service: &Arc<Service>) -> Vec<(u16, SocketAddr)> {
-    let addresses = Offer::of(service, |_, target| Ok(target.address.into()))
+pub fn public_tcp_addresses(service: &Arc<Service>) -> Vec<(u16, SocketAddr)> {
+    let addresses = InstancePorts::from_record(service, |_, target| Ok(target.address.into()))
         .addresses
         .into_iter();
     let addresses = addresses
@@ -383,7 +390,7 @@ fn endpoints(claims: &[Claim], is_wanted: impl Fn(&Service) -> bool) -> Vec<Endp
 pub(super) fn locality(claims: &[Claim]) -> Option<LocalityPolicy> {
     let oldest = claims
         .iter()
-        .min_by_key(|claim| Rank::of(ClaimState::Holding, &claim.service));
+        .min_by_key(|claim| ClaimRank::new(ClaimState::Holding, &claim.service));
     oldest?.service.locality
 }
 

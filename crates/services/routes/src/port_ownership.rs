@@ -16,21 +16,21 @@
 
 mod local_claims;
 mod reservations;
-mod same_program;
 mod waiting_claims;
+mod workload_identity;
 
 use catalog::{ClaimState, ProxyMode, Service, Timestamp};
 
 pub use self::{
-    local_claims::{CheckResult, Contender, LocalClaimState, LocalClaims},
+    local_claims::{ClaimCheckResult, LocalClaimState, LocalClaimant, LocalClaims},
     reservations::RESERVED_FOR,
-    same_program::Program,
+    workload_identity::Workload,
 };
 use super::ExclusionReason;
 
 /// Strength of the claim of an instance, the strongest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Rank<'a> {
+pub(super) struct ClaimRank<'a> {
     claim_state: ClaimState,
     created: Timestamp,
     service: &'a str,
@@ -38,8 +38,8 @@ pub(super) struct Rank<'a> {
     id: &'a str,
 }
 
-impl<'a> Rank<'a> {
-    pub(super) fn of(claim_state: ClaimState, record: &'a Service) -> Self {
+impl<'a> ClaimRank<'a> {
+    pub(super) fn new(claim_state: ClaimState, record: &'a Service) -> Self {
         Self {
             claim_state,
             created: record.created,
@@ -79,5 +79,5 @@ pub(super) fn exclusion(record: &Service, owner: Option<&str>) -> Option<Exclusi
 fn strongest<'a>(
     claims: impl Iterator<Item = (ClaimState, &'a Service)>,
 ) -> Option<(ClaimState, &'a Service)> {
-    claims.min_by_key(|&(claim_state, record)| Rank::of(claim_state, record))
+    claims.min_by_key(|&(claim_state, record)| ClaimRank::new(claim_state, record))
 }

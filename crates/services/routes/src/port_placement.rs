@@ -2,7 +2,7 @@
 //!
 //! The first row that applies:
 //!
-//! | the port | [`Placement`] | [`Intake`] without steering |
+//! | the port | [`PortPlacement`] | [`Intake`] without steering |
 //! |---|---|---|
 //! | a container of this host publishes its number, and packets cannot be redirected | `Unserved` | none |
 //! | a container of this host publishes its number, or an instance has it as its real port | `Builtin` | `Redirected` |
@@ -40,7 +40,7 @@ pub enum Intake {
 
 /// Which proxy of this host serves a port, and how clients reach it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Placement {
+pub enum PortPlacement {
     /// No proxy serves the port: a local container or process needs the port number, and packets
     /// cannot be redirected.
     Unserved,
@@ -62,7 +62,7 @@ pub enum Placement {
     External,
 }
 
-impl Default for Placement {
+impl Default for PortPlacement {
     fn default() -> Self {
         Self::AnyProxy {
             preferred: Intake::Direct,
@@ -70,7 +70,7 @@ impl Default for Placement {
     }
 }
 
-impl Placement {
+impl PortPlacement {
     /// Returns a placement at the built-in proxy with only this interception mode.
     pub fn builtin(intake: Intake) -> Self {
         Self::Builtin {
@@ -142,10 +142,10 @@ pub(super) fn placement(
     port: PortKey,
     claimants: &[Claimant<'_>],
     host: &LocalHost,
-    previous: Option<Placement>,
-) -> Placement {
+    previous: Option<PortPlacement>,
+) -> PortPlacement {
     let lacks_balancing = host.has_other_proxy
-        && Balancing::of(claimants.iter().map(|claimant| claimant.service)).is_some();
+        && Balancing::from_instances(claimants.iter().map(|claimant| claimant.service)).is_some();
     let needs_builtin = is_private(claimants, host) || lacks_balancing;
     let uses = claimants.iter();
     let uses = uses.map(|claimant| number_use(port.1, claimant, host));
@@ -155,14 +155,14 @@ pub(super) fn placement(
     // HAProxy or Envoy may keep listening on the port until it has these routes, or longer.
     let is_held_by_other_proxy = needs_builtin && host.has_other_proxy && port.0 == Protocol::Tcp;
     // Stay redirected: the container that needed the port number has probably only stopped briefly.
-    let was_redirected = previous.and_then(Placement::fallback) == Some(Intake::Redirected);
+    let was_redirected = previous.and_then(PortPlacement::fallback) == Some(Intake::Redirected);
     let is_needed =
         is_published || number_use == NumberUse::OnHost || is_held_by_other_proxy || was_redirected;
     let placement = match (is_needed, host.can_redirect) {
-        (true, true) => Placement::builtin(Intake::Redirected),
-        (true, false) if is_published => Placement::Unserved,
-        _ if needs_builtin => Placement::builtin(Intake::Direct),
-        _ => Placement::default(),
+        (true, true) => PortPlacement::builtin(Intake::Redirected),
+        (true, false) if is_published => PortPlacement::Unserved,
+        _ if needs_builtin => PortPlacement::builtin(Intake::Direct),
+        _ => PortPlacement::default(),
     };
     // Do not steer if that would take connections meant for the agent itself or for the instance.
     let is_taken = host.agent_ports.contains(&port.1) || number_use == NumberUse::AtBindAddress;
@@ -186,7 +186,7 @@ fn number_use(number: u16, claimant: &Claimant<'_>, host: &LocalHost) -> NumberU
     let ip = address.ip();
     if claimant.is_here && host.bind == Some(ip) {
         NumberUse::AtBindAddress
-    } else if !claimant.is_here || host.is_own(ip) || is_loopback(&ip) {
+    } else if !claimant.is_here || host.is_own_address(ip) || is_loopback(&ip) {
         NumberUse::OnHost
     } else {
         NumberUse::None
@@ -207,7 +207,7 @@ mod tests {
 
     /// Returns the placement of port 80 for one instance at `address`. `facts` is a space-separated
     /// list of flags for the other inputs.
-    fn place(address: &str, facts: &str) -> Placement {
+    fn place(address: &str, facts: &str) -> PortPlacement {
         let has = |fact: &str| facts.split(' ').any(|word| word == fact);
         let address: SocketAddr = address.parse().unwrap();
         let service = instance("any", "1", "web", 1, &[(PORT.1, address.port())]);
@@ -227,7 +227,7 @@ mod tests {
             has_other_proxy: has("haproxy"),
             ..LocalHost::default()
         };
-        let previous = has("was-redirected").then(|| Placement::builtin(Redirected));
+        let previous = has("was-redirected").then(|| PortPlacement::builtin(Redirected));
         let port = if has("udp") {
             (Protocol::Udp, 80)
         } else {
@@ -238,8 +238,8 @@ mod tests {
 
     #[test]
     fn number_is_left_to_containers_and_programs_that_may_need_it() {
-        let [direct, redirected] = [Direct, Redirected].map(Placement::builtin);
-        let any = Placement::default();
+        let [direct, redirected] = [Direct, Redirected].map(PortPlacement::builtin);
+        let any = PortPlacement::default();
         for (address, facts, expected) in [
             ("10.0.0.1:8080", "", any),
             ("10.0.0.1:80", "", redirected),
@@ -254,7 +254,7 @@ mod tests {
             (
                 "10.0.0.1:8080",
                 "published unprivileged",
-                Placement::Unserved,
+                PortPlacement::Unserved,
             ),
             ("10.0.0.1:8080", "was-redirected", redirected),
             ("10.0.0.1:8080", "was-redirected unprivileged", any),

@@ -3,20 +3,20 @@
 
 use std::collections::BTreeSet;
 
-use catalog::{Coverage, LocalHost, Snapshot, Uncovered};
-use problem::{Problem, Severity, shell_word};
-use sys::text::at_most;
+use catalog::{LocalHost, PlacementStatus, Snapshot, UnplacedContainer};
+use problem::{Problem, Severity, shell_quote};
+use sys::text::format_list_up_to;
 
-use super::{DATA_PART, NamedServices, missing_services};
+use super::{DATA_COMPONENT, NamedServices, missing_services};
 
 /// The component name of the problem that a service's proxy mode differs between hosts.
-pub const MODE_PART: &str = "mode";
+pub const MODE_COMPONENT: &str = "mode";
 /// Maximum number of hosts that a problem names.
 const HOSTS_MAX: usize = 4;
 /// The remedy for containers that differ from their project. It is deliberately not a command: the
 /// agent does not know the user's `-f`, `-p` and profiles, and without them a command could replace
 /// production with the development configuration.
-pub const REDEPLOY: &str = "deploy the project again, with its usual files and options";
+pub const REDEPLOY_REMEDY: &str = "deploy the project again, with its usual files and options";
 
 pub(super) fn problems(
     host: &LocalHost,
@@ -34,18 +34,19 @@ pub(super) fn problems(
         Vec::from_iter(hosts.into_iter().map(str::to_owned))
     };
     let uncovered = local.uncovered.iter();
-    let uncovered = uncovered
-        .filter_map(|(name, container)| self::uncovered(name, container, &other_data_hosts(name)));
+    let uncovered = uncovered.filter_map(|(name, container)| {
+        uncovered_container_problem(name, container, &other_data_hosts(name))
+    });
     let unshared = host.unshared_services.iter();
-    let unshared = unshared.filter_map(|name| namesake(name, &other_data_hosts(name)));
+    let unshared = unshared.filter_map(|name| name_conflict_problem(name, &other_data_hosts(name)));
     let fallback = named
         .iter()
         .filter(|(_, service)| service.fallback_hosts.contains(&*snapshot.hostname));
-    let fallback = fallback.map(|(name, _)| self::fallback(name));
+    let fallback = fallback.map(|(name, _)| fallback_problem(name));
     let mixed = named
         .iter()
         .filter(|(_, service)| !service.tcp_hosts.is_empty());
-    let mixed = mixed.map(|(name, service)| mixed_modes(name, &service.tcp_hosts));
+    let mixed = mixed.map(|(name, service)| mixed_modes_problem(name, &service.tcp_hosts));
     uncovered
         .chain(mixed)
         .chain(unshared)
@@ -54,11 +55,11 @@ pub(super) fn problems(
         .collect()
 }
 
-fn mixed_modes(name: &str, tcp_hosts: &BTreeSet<String>) -> Problem {
-    let hosts = at_most(tcp_hosts, HOSTS_MAX);
+fn mixed_modes_problem(name: &str, tcp_hosts: &BTreeSet<String>) -> Problem {
+    let hosts = format_list_up_to(tcp_hosts, HOSTS_MAX);
     let (_, service) = name.rsplit_once('/').unwrap_or_default();
-    let service = shell_word(service);
-    Problem::warning(MODE_PART, format!("{name} is routed in mode tcp"))
+    let service = shell_quote(service);
+    Problem::warning(MODE_COMPONENT, format!("{name} is routed in mode tcp"))
         .about(name)
         .because(format!(
             "its instances on {hosts} were deployed without --http, unlike the others"
@@ -66,7 +67,7 @@ fn mixed_modes(name: &str, tcp_hosts: &BTreeSet<String>) -> Problem {
         .fix(format!("add `--http {service}` to your deploy on {hosts}"))
 }
 
-fn fallback(name: &str) -> Problem {
+fn fallback_problem(name: &str) -> Problem {
     Problem::warning(
         "compose",
         format!("{name} gets traffic although its healthcheck does not pass"),
@@ -81,8 +82,8 @@ fn fallback(name: &str) -> Problem {
 
 /// Reports a plain Compose service on this host that has the same name as a stateful service
 /// elsewhere. Only a warning, since the project may be unrelated.
-fn namesake(name: &str, data_hosts: &[String]) -> Option<Problem> {
-    let hosts = (!data_hosts.is_empty()).then(|| at_most(data_hosts, HOSTS_MAX))?;
+fn name_conflict_problem(name: &str, data_hosts: &[String]) -> Option<Problem> {
+    let hosts = (!data_hosts.is_empty()).then(|| format_list_up_to(data_hosts, HOSTS_MAX))?;
     let problem = Problem::warning("compose", format!("a second {name} runs on this host"))
         .because(format!(
             "Compose started it without the override file from `sidecar compose`, so its callers do not see the data on {hosts}"
@@ -93,15 +94,19 @@ fn namesake(name: &str, data_hosts: &[String]) -> Option<Problem> {
 
 /// Reports a container that the host's placement does not cover. `data_hosts` are the other hosts
 /// on which the service stores data.
-fn uncovered(name: &str, container: &Uncovered, data_hosts: &[String]) -> Option<Problem> {
+fn uncovered_container_problem(
+    name: &str,
+    container: &UnplacedContainer,
+    data_hosts: &[String],
+) -> Option<Problem> {
     let started = format!(
         "Compose started {} without the override file from `sidecar compose`",
         container.container
     );
     let outside = format!("{name} is running on a host that sidecar did not deploy it to");
     let (what, cause, remedy) = match container.coverage {
-        Coverage::Tool => return Some(running_tool(name, outside)),
-        Coverage::Chosen => (
+        PlacementStatus::Tool => return Some(running_tool_problem(name, outside)),
+        PlacementStatus::PlacedHere => (
             format!("{name} is running, but is not registered in the cluster"),
             format!("{started}, so other hosts cannot reach it"),
             "to register it without losing its volumes, ",
@@ -110,26 +115,26 @@ fn uncovered(name: &str, container: &Uncovered, data_hosts: &[String]) -> Option
             format!("a second {name} runs on this host"),
             format!(
                 "{started}, so its callers do not see the data on {}",
-                at_most(data_hosts, HOSTS_MAX)
+                format_list_up_to(data_hosts, HOSTS_MAX)
             ),
             "export any data written to this copy, because the other copy \
              lacks it (the volume is kept); then ",
         ),
-        Coverage::FormerChoice => return None,
-        Coverage::LeftOut | Coverage::Unknown if container.has_data => (
+        PlacementStatus::FormerPlacement => return None,
+        PlacementStatus::PlacedElsewhere | PlacementStatus::Unknown if container.has_data => (
             outside,
             format!("{started}, so each host may end up with different data"),
             "its data is not moved, so list the service for this host (in sidecar.yaml or the deploy command) \
              or export the data first; then ",
         ),
-        Coverage::LeftOut | Coverage::Unknown => (
+        PlacementStatus::PlacedElsewhere | PlacementStatus::Unknown => (
             outside,
             format!("{started}, so it may run on every host"),
             "",
         ),
     };
     let (part, severity) = match container.has_data || !data_hosts.is_empty() {
-        true => (DATA_PART, Severity::Failed),
+        true => (DATA_COMPONENT, Severity::Failed),
         false => ("compose", Severity::Warning),
     };
     let problem = Problem {
@@ -140,13 +145,13 @@ fn uncovered(name: &str, container: &Uncovered, data_hosts: &[String]) -> Option
         problem
             .about(name)
             .because(cause)
-            .fix(format!("{remedy}{REDEPLOY}")),
+            .fix(format!("{remedy}{REDEPLOY_REMEDY}")),
     )
 }
 
 /// Reports a running tool service. Only a warning: it has our labels, so the cluster knows about
 /// its data, and it may be a backup that exits by itself.
-fn running_tool(name: &str, what: String) -> Problem {
+fn running_tool_problem(name: &str, what: String) -> Problem {
     Problem::warning("compose", what)
         .about(name)
         .because("its Compose profile was not enabled in the last deploy")

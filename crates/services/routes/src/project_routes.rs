@@ -4,7 +4,7 @@
 //!
 //! With plain Compose, a failing `healthcheck` does not block traffic. So many health checks are
 //! broken, and those of clustered services only pass while the members can reach each other. While
-//! no instance is healthy, the [fallbacks](catalog::Traits::is_fallback) therefore get the traffic.
+//! no instance is healthy, the [fallbacks](catalog::Tags::is_fallback) therefore get the traffic.
 //! Their status and the service's availability do not change, so anything that waits for health
 //! keeps waiting.
 
@@ -63,7 +63,7 @@ pub enum Availability {
 }
 
 impl Availability {
-    pub(super) fn of(instance: &Service) -> Self {
+    pub(super) fn from_instance(instance: &Service) -> Self {
         match instance.status {
             Status::Alive => Self::Routed,
             Status::Unknown => Self::Starting,
@@ -77,7 +77,7 @@ impl Availability {
 pub(super) fn uses_fallbacks<'a>(mut instances: impl Iterator<Item = &'a Service>) -> bool {
     !instances.any(|instance| {
         let traits = &instance.traits;
-        instance.is_alive() || traits.is_backup() || traits.closes()
+        instance.is_alive() || traits.is_backup() || traits.closes_connections()
     })
 }
 
@@ -85,7 +85,7 @@ pub(super) fn uses_fallbacks<'a>(mut instances: impl Iterator<Item = &'a Service
 pub(super) fn accepts_as_fallback(instance: &Service, (protocol, number): PortKey) -> bool {
     instance.traits.is_fallback()
         && matches!(instance.status, Status::Unknown | Status::Unhealthy)
-        && (protocol == Protocol::Udp || !instance.traits.refuses(number))
+        && (protocol == Protocol::Udp || !instance.traits.is_refusing_port(number))
 }
 
 impl NamedService {

@@ -11,12 +11,12 @@ use std::{
 use catalog::{Homes, LocalHost, Port, Protocol, ProxyMode, Service, Snapshot, merge_join_by};
 
 use super::{
-    Destination, Exclusion, ExclusionReason, PortKey, Routes, Target, Tunnels, data_homes,
-    endpoint_preferences::{Preferences, RouteKey},
+    Destination, Exclusion, ExclusionReason, PortKey, Routes, TunnelTarget, Tunnels, data_homes,
+    endpoint_preferences::{EndpointPreferences, RouteKey},
     guest_targets::guest_targets,
     instance_address::{is_host_only, is_loopback, target},
     loopback_instances,
-    offered_ports::{Claim, Offer, ServiceInstances, exclusion, locality},
+    offered_ports::{Claim, InstancePorts, ServiceInstances, exclusion, locality},
     port_ownership,
     port_placement::{Claimant, is_private, placement},
     scrape_targets,
@@ -40,8 +40,8 @@ pub struct Router {
     is_all_due: bool,
     /// Whether [`Routes::tunnels`] must be recomputed.
     are_tunnels_due: bool,
-    /// Whether [`Routes::lasting`] must be recomputed.
-    is_lasting_due: bool,
+    /// Whether [`Routes::retained_instances`] must be recomputed.
+    is_retained_due: bool,
     pub(super) routes: Routes,
     seen: Option<Snapshot>,
     /// Services with an instance that offers a ServicePort, or is part of a project.
@@ -50,7 +50,7 @@ pub struct Router {
     claimants: BTreeMap<PortKey, BTreeSet<String>>,
     /// Instances excluded because another service owns their ServicePort.
     port_conflicts: BTreeMap<PortKey, Vec<Exclusion>>,
-    preferences: Preferences,
+    preferences: EndpointPreferences,
     /// Names of the services whose instances are all backups.
     pub(super) only_backups: BTreeSet<String>,
 }
@@ -58,7 +58,7 @@ pub struct Router {
 impl Router {
     /// Creates a router for a host that advertises `advertised`. If that is a loopback address, all hosts
     /// share one machine.
-    pub fn of_host_at(advertised: IpAddr) -> Self {
+    pub fn for_host_at(advertised: IpAddr) -> Self {
         Self {
             is_loopback_shared: is_loopback(&advertised),
             ..Self::default()
@@ -77,8 +77,10 @@ impl Router {
         let addresses = before.inner.iter().chain(&host.inner);
         let named = [before.address, before.bind, host.address, host.bind];
         let addresses = addresses.copied().chain(named.into_iter().flatten());
-        self.moved
-            .extend(addresses.filter(|ip| before.is_inner(*ip) != host.is_inner(*ip)));
+        self.moved.extend(
+            addresses
+                .filter(|ip| before.is_host_local_address(*ip) != host.is_host_local_address(*ip)),
+        );
         let has_new_ways =
             before.local_ports != host.local_ports || before.loopback_ports != host.loopback_ports;
         self.moved.extend(host.address.filter(|_| has_new_ways));
@@ -104,11 +106,11 @@ impl Router {
         self.due_names.extend(moved.map(str::to_owned));
         let tokens = current
             .hosts()
-            .map(|(name, host)| data_homes::token(name, host));
+            .map(|(name, host)| data_homes::home_token(name, host));
         self.routes.homes = Arc::new(tokens.collect());
     }
 
-    /// Returns the routes of `snapshot`. They are those of [`Routes::of`], except that a redirected port stays redirected
+    /// Returns the routes of `snapshot`. They are those of [`Routes::from_snapshot`], except that a redirected port stays redirected
     /// while its route lasts.
     pub fn follow(&mut self, snapshot: &Snapshot) -> &Routes {
         self.follow_at(snapshot, Instant::now())
@@ -156,7 +158,7 @@ impl Router {
 
         let mut ports = std::mem::take(&mut self.due);
         let mut exclusions_change = false;
-        for key in self.preferences.due(snapshot, now) {
+        for key in self.preferences.due_routes(snapshot, now) {
             match key {
                 RouteKey::ServicePort(port) => ports.insert(port),
                 RouteKey::Named(name, _) => names.insert(name),
@@ -170,8 +172,8 @@ impl Router {
             self.update_scrapes(name, snapshot);
         }
         if !older.departed.ptr_eq(&snapshot.departed) {
-            let lost = scrape_targets::of_dead_hosts(&older)
-                .chain(scrape_targets::of_dead_hosts(snapshot));
+            let lost = scrape_targets::dead_host_instances(&older)
+                .chain(scrape_targets::dead_host_instances(snapshot));
             for instance in lost.filter(|instance| instance.traits.is_in_project()) {
                 if names.insert(instance.name.clone()) {
                     self.update_scrapes(&instance.name, snapshot);
@@ -181,13 +183,15 @@ impl Router {
         for &port in &ports {
             exclusions_change |= self.update_port(port, snapshot, now);
         }
-        if self.is_lasting_due {
+        if self.is_retained_due {
             let services = self.services.values();
-            let lasting = services.clone().flat_map(|instances| &instances.lasting);
+            let lasting = services
+                .clone()
+                .flat_map(|instances| &instances.retained_instances);
             let former = services.flat_map(|instances| &instances.former_addresses);
-            self.routes.lasting = Arc::new(lasting.copied().collect());
+            self.routes.retained_instances = Arc::new(lasting.copied().collect());
             self.routes.former_addresses = Arc::new(former.copied().collect());
-            self.is_lasting_due = false;
+            self.is_retained_due = false;
         }
         if exclusions_change {
             self.collect_exclusions();
@@ -254,7 +258,7 @@ impl Router {
         if service.is_tombstone() {
             return None;
         }
-        let mut offer = Offer::of(service, |port, target| {
+        let mut offer = InstancePorts::from_record(service, |port, target| {
             self.destination(service, port, target, snapshot)
         });
         let silent = snapshot.silent.get(&*service.hostname);
@@ -275,11 +279,11 @@ impl Router {
         &self,
         service: &Service,
         port: &Port,
-        target: Target,
+        target: TunnelTarget,
         snapshot: &Snapshot,
     ) -> Result<Destination, ExclusionReason> {
         if *service.hostname == *snapshot.hostname {
-            Ok(self.identified(target, service, port).into())
+            Ok(self.local_target(target, service, port).into())
         } else if self.is_host_only(port, target) {
             Err(ExclusionReason::OnLoopback(port.ip.clone()))
         } else {
@@ -289,16 +293,16 @@ impl Router {
 
     /// Completes the target of a local port with its container's address ownership and the address
     /// at which this host reaches it.
-    fn identified(&self, target: Target, service: &Service, port: &Port) -> Target {
-        let residence = self.host.residence(service, port);
-        Target {
+    fn local_target(&self, target: TunnelTarget, service: &Service, port: &Port) -> TunnelTarget {
+        let residence = self.host.address_ownership(service, port);
+        TunnelTarget {
             residence,
-            address: self.host.way_to(target.protocol, target.address),
+            address: self.host.local_address_for(target.protocol, target.address),
             ..target
         }
     }
 
-    fn is_host_only(&self, port: &Port, target: Target) -> bool {
+    fn is_host_only(&self, port: &Port, target: TunnelTarget) -> bool {
         is_host_only(port, target, &self.host, self.is_loopback_shared)
     }
 
@@ -327,7 +331,7 @@ impl Router {
                 let target = protocol.and_then(|protocol| target(service, port, protocol).ok());
                 if let Some(target) = target.filter(|target| !self.is_host_only(port, *target)) {
                     let tag = target.tag(service);
-                    let target = self.identified(target, service, port);
+                    let target = self.local_target(target, service, port);
                     let entry = tunnels.targets.entry(tag).or_insert(target);
                     // A new container of the service may reuse the address of one whose record has
                     // not been withdrawn yet.
@@ -350,7 +354,7 @@ impl Router {
         let old_claims = std::mem::take(&mut instances.claims);
         let had_exclusions = !instances.excluded.is_empty();
         instances.select_mode();
-        self.is_lasting_due |= instances.update_lasting();
+        self.is_retained_due |= instances.update_retained();
         let has_exclusions = !instances.excluded.is_empty();
         match instances.has_only_backups() {
             true => self.only_backups.insert(name.to_owned()),
@@ -376,7 +380,7 @@ impl Router {
     fn update_named(&mut self, name: &str, snapshot: &Snapshot, now: Instant) {
         let key = |port| RouteKey::Named(name.to_owned(), port);
         let new = self.services.get(name).and_then(|instances| {
-            instances.named(name, |port, route, claims| {
+            instances.named_routes(name, |port, route, claims| {
                 self.preferences.arrange(
                     key(port),
                     locality(claims),
@@ -421,7 +425,7 @@ impl Router {
         let old_conflicts = self.port_conflicts.remove(&port);
         let had_exclusions = old_conflicts.is_some();
         if port.0 == Protocol::Tcp {
-            self.routes.after_return.remove(&port.1);
+            self.routes.after_ramp_up.remove(&port.1);
         }
         let claimants = self.claimants.get(&port).into_iter().flatten();
         let claims: Vec<(&str, &Vec<Claim>)> = claimants
@@ -441,7 +445,7 @@ impl Router {
             self.port_conflicts.insert(port, port_conflicts);
         }
         let instances = claimants_of(&claims, owner, snapshot);
-        let previous = self.routes.of_protocol(port.0).get(&port.1);
+        let previous = self.routes.for_protocol(port.0).get(&port.1);
         let previous = previous.map(|route| route.placement);
         let placement = placement(port, &instances, &self.host, previous);
         let Some(&(owner, owned)) = claims.iter().find(|(name, _)| Some(*name) == owner) else {
@@ -453,21 +457,21 @@ impl Router {
                 self.claimants.remove(&port);
             }
             self.preferences.forget(&RouteKey::ServicePort(port));
-            self.routes.of_protocol_mut(port.0).remove(&port.1);
+            self.routes.for_protocol_mut(port.0).remove(&port.1);
             return had_exclusions || has_exclusions;
         };
         let (protocol, number) = port;
         let mut route = self.services[owner].route(owner, protocol, owned);
         route.placement = placement;
         route.is_private = is_private(&instances, &self.host);
-        loopback_instances::prefer_own(&mut route, owned, &snapshot.hostname);
+        loopback_instances::prefer_local_instance(&mut route, owned, &snapshot.hostname);
         let key = RouteKey::ServicePort(port);
         let after_return =
             self.preferences
                 .arrange(key, locality(owned), &mut route, &self.host, snapshot, now);
         if let Some(after_return) = after_return.filter(|_| protocol == Protocol::Tcp) {
             self.routes
-                .after_return
+                .after_ramp_up
                 .insert(number, Arc::new(after_return));
         }
         // Without a healthy instance, a port in mode `tcp` has no route and refuses its clients. In
@@ -475,7 +479,7 @@ impl Router {
         let is_refused = route.is_vacant() && route.mode == ProxyMode::Tcp;
         self.routes
             .set_vacancy(port, is_refused.then_some(placement));
-        let routes = self.routes.of_protocol_mut(protocol);
+        let routes = self.routes.for_protocol_mut(protocol);
         if is_refused {
             routes.remove(&number);
         } else if routes.get(&number).is_none_or(|current| **current != route) {

@@ -11,11 +11,11 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
-use catalog::{Homes, Port, Protocol, Residence, Service, Snapshot};
+use catalog::{AddressOwnership, Homes, Port, Protocol, Service, Snapshot};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Destination, Tunneled, offered_ports::ServiceInstances};
+use super::{Destination, TunneledPort, offered_ports::ServiceInstances};
 
 /// Port at which a stand-in serves the targets of its service: below the ephemeral ports, and without a registered use.
 const SCRAPE_PORT: u16 = 27777;
@@ -36,8 +36,8 @@ pub struct ScrapeTarget {
     /// Port inside the container.
     pub port: u16,
     address: Option<SocketAddr>,
-    tunnel: Option<Tunneled>,
-    residence: Option<Residence>,
+    tunnel: Option<TunneledPort>,
+    residence: Option<AddressOwnership>,
 }
 
 impl ScrapeTarget {
@@ -50,7 +50,7 @@ impl ScrapeTarget {
         })
     }
 
-    fn of(instance: &Service, port: u16, way: Option<Destination>) -> Self {
+    fn new(instance: &Service, port: u16, way: Option<Destination>) -> Self {
         Self {
             hostname: instance.hostname.clone(),
             id: instance.id.clone(),
@@ -78,10 +78,13 @@ pub(super) fn targets(
     homes: &Homes,
 ) -> Vec<ScrapeTarget> {
     let mut targets = Vec::new();
-    for offer in instances.into_iter().flat_map(ServiceInstances::served) {
+    for offer in instances
+        .into_iter()
+        .flat_map(ServiceInstances::routable_offers)
+    {
         for port in ports(&offer.service) {
             let way = offer.named_destination((Protocol::Tcp, port));
-            targets.push(ScrapeTarget::of(&offer.service, port, way));
+            targets.push(ScrapeTarget::new(&offer.service, port, way));
         }
     }
     // The instances of a silent host are in both lists.
@@ -90,16 +93,16 @@ pub(super) fn targets(
         let mut offered = offers.iter().map(|offer| &offer.service);
         offered.any(|other| other.id == lost.id && other.hostname == lost.hostname)
     };
-    let lost = of_dead_hosts(snapshot).filter(|lost| lost.name == name);
+    let lost = dead_host_instances(snapshot).filter(|lost| lost.name == name);
     for lost in lost.filter(|lost| !is_offered(lost) && !homes.excludes(lost)) {
-        targets.extend(ports(lost).map(|port| ScrapeTarget::of(lost, port, None)));
+        targets.extend(ports(lost).map(|port| ScrapeTarget::new(lost, port, None)));
     }
     // Sort, since the offers are in order of arrival.
     targets.sort_by(|a, b| (&a.hostname, &a.id, a.port).cmp(&(&b.hostname, &b.id, b.port)));
     targets
 }
 
-pub(super) fn of_dead_hosts(snapshot: &Snapshot) -> impl Iterator<Item = &Arc<Service>> {
+pub(super) fn dead_host_instances(snapshot: &Snapshot) -> impl Iterator<Item = &Arc<Service>> {
     snapshot.departed.values().flat_map(|host| &host.instances)
 }
 

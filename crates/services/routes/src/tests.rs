@@ -16,8 +16,8 @@ mod views;
 use std::{collections::BTreeMap, time::Instant};
 
 use catalog::{
-    Access, Author, ClaimState, LocalHost, Now, Port, Protocol, Service, Snapshot, State, Status,
-    Timestamp,
+    Author, CatalogState, ClaimState, LocalHost, Now, Port, PortAccess, Protocol, Service,
+    Snapshot, Status, Timestamp,
 };
 
 use super::*;
@@ -35,7 +35,7 @@ pub(super) fn instance(
         port,
         service_port,
         ip: "10.0.0.1".into(),
-        access: Access::Public,
+        access: PortAccess::Public,
         claim_state: ClaimState::Holding,
     };
     Service {
@@ -49,7 +49,7 @@ pub(super) fn instance(
         proxy_mode: "tcp".into(),
         weight: None,
         locality: None,
-        traits: catalog::Traits::default(),
+        traits: catalog::Tags::default(),
         status: Status::Alive,
     }
 }
@@ -73,7 +73,7 @@ fn over_udp(mut service: Service) -> Service {
     service
 }
 
-fn with_access(access: Access, mut service: Service) -> Service {
+fn with_access(access: PortAccess, mut service: Service) -> Service {
     for port in service.ports.iter_mut().flatten() {
         port.access = access;
     }
@@ -96,8 +96,8 @@ fn now() -> Now {
 }
 
 /// The catalog of the host `own`.
-fn state<'a>(own: &str, services: impl IntoIterator<Item = &'a Service>) -> State {
-    let mut state = State::new(own, "test");
+fn state<'a>(own: &str, services: impl IntoIterator<Item = &'a Service>) -> CatalogState {
+    let mut state = CatalogState::new(own, "test");
     for service in services {
         state.apply(service.clone(), Author::Own, now()).unwrap();
     }
@@ -105,12 +105,12 @@ fn state<'a>(own: &str, services: impl IntoIterator<Item = &'a Service>) -> Stat
 }
 
 /// Replaces the record of an instance by a newer one.
-fn announce(state: &mut State, mut record: Service) {
+fn announce(state: &mut CatalogState, mut record: Service) {
     record.updated = seconds(1_001 + i128::from(state.snapshot().version));
     state.apply(record, Author::Own, now()).unwrap();
 }
 
-fn derive(router: &mut Router, state: &State, host: &LocalHost) -> Routes {
+fn derive(router: &mut Router, state: &CatalogState, host: &LocalHost) -> Routes {
     router.set_host(host);
     router.follow(state.snapshot()).clone()
 }
@@ -124,7 +124,7 @@ fn snapshot<'a>(services: impl IntoIterator<Item = &'a Service>) -> Snapshot {
 }
 
 fn routes<'a>(services: impl IntoIterator<Item = &'a Service>) -> Routes {
-    Routes::of(&snapshot(services))
+    Routes::from_snapshot(&snapshot(services))
 }
 
 fn addresses(routes: &Routes, port: u16) -> Vec<String> {
@@ -162,7 +162,7 @@ fn loopback_address_is_routed_on_its_own_host_only() {
     let excluded = excluded.map(|(id, ip)| (80, id, ExclusionReason::OnLoopback(ip.into())));
     assert_eq!(reasons(&routed), excluded);
 
-    let mut router = Router::of_host_at([127, 0, 0, 1].into());
+    let mut router = Router::for_host_at([127, 0, 0, 1].into());
     let routed = router.follow(&snapshot(&services));
     assert_eq!(routed.by_port[&80].endpoints.len(), 4);
 }
@@ -251,14 +251,14 @@ fn other_proxies_get_only_ports_at_which_they_may_listen() {
     };
     let routes = Arc::new(Routes {
         by_port: [
-            (80, route(Placement::default())),
-            (81, route(Placement::Unserved)),
+            (80, route(PortPlacement::default())),
+            (81, route(PortPlacement::Unserved)),
         ]
         .into(),
-        udp: [(82, route(Placement::default()))].into(),
+        udp: [(82, route(PortPlacement::default()))].into(),
         ..Routes::default()
     });
-    let fallback = routes.fallback();
+    let fallback = routes.for_builtin_proxy();
     assert!(fallback.by_port.keys().eq([&81]) && fallback.udp.contains_key(&82));
 }
 
@@ -331,7 +331,7 @@ fn port_stays_with_its_owner_until_the_owner_is_gone() {
             let routes = with(status);
             let owned = ExclusionReason::PortOwnedBy("old".into());
             assert_eq!(reasons(&routes), [(80, "2", owned)], "{status}");
-            assert_eq!(routes.served().count(), 0);
+            assert_eq!(routes.served_routes().count(), 0);
             let vacant = routes.by_port.get(&80);
             assert_eq!(vacant.is_none(), mode == "tcp", "{status}");
             assert!(vacant.is_none_or(|route| route.service == "old" && route.is_vacant()));

@@ -1,7 +1,7 @@
 //! Use of tunnels: the ports of other hosts that need one, and the ports of this host to which one may lead.
 //!
 //! A tunnel is used for a private port, and for every port if one of the two hosts is private. Its sender names the port by
-//! a [tag](Tunneled::tag). The receiver looks that up among the ports that its own host announces.
+//! a [tag](TunneledPort::tag). The receiver looks that up among the ports that its own host announces.
 
 use std::{
     collections::BTreeMap,
@@ -10,7 +10,8 @@ use std::{
 };
 
 use catalog::{
-    Access, LocalHost, Namespace, Protocol, Residence, Service, Snapshot, TunnelKey, TunnelTrust,
+    AddressOwnership, LocalHost, NetworkNamespace, PortAccess, Protocol, Service, Snapshot,
+    TunnelKey, TunnelTrust,
 };
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
@@ -23,14 +24,14 @@ pub struct Destination {
     /// Address of the instance, or of its host's tunnels.
     pub address: SocketAddr,
     /// The instance behind the tunnel, if there is one.
-    pub tunnel: Option<Tunneled>,
-    /// See [`Target::residence`].
-    pub residence: Option<Residence>,
+    pub tunnel: Option<TunneledPort>,
+    /// See [`TunnelTarget::residence`].
+    pub residence: Option<AddressOwnership>,
 }
 
 /// Port of an instance behind a tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Tunneled {
+pub struct TunneledPort {
     /// Address of the instance on its own host. For display only.
     pub address: SocketAddr,
     /// Hash of host, service, protocol and address, the same in all versions. A container of another service that gets
@@ -48,26 +49,26 @@ pub struct Tunnels {
     #[serde(skip_serializing_if = "TunnelTrust::is_empty")]
     pub trust: TunnelTrust,
     /// Ports of this host's instances, by tag. Unhealthy ones count: another host may still route to them.
-    pub targets: BTreeMap<u64, Target>,
+    pub targets: BTreeMap<u64, TunnelTarget>,
     /// Ports that guests may use, by tag.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub guest_targets: BTreeMap<u64, GuestTarget>,
     /// Whether another host or a guest would use a tunnel for one of the targets.
     pub is_expected: bool,
     /// See [`LocalHost::namespaces`].
-    pub namespaces: BTreeMap<IpAddr, Namespace>,
+    pub namespaces: BTreeMap<IpAddr, NetworkNamespace>,
 }
 
 /// Port on this host to which a tunnel may lead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Target {
+pub struct TunnelTarget {
     /// The port's protocol.
     pub protocol: Protocol,
     /// The port's address.
     pub address: SocketAddr,
     /// For a private port, identifies the local container that owns the address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub residence: Option<Residence>,
+    pub residence: Option<AddressOwnership>,
 }
 
 /// Port of an instance that some guest may use.
@@ -81,20 +82,20 @@ pub struct GuestTarget {
     pub is_standalone: bool,
     /// Where to forward to, if the port is on another host. Otherwise it is one of
     /// [`Tunnels::targets`].
-    pub onward: Option<Onward>,
+    pub onward: Option<NextHop>,
 }
 
 /// The next hop from this host to a port on another host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Onward {
+pub struct NextHop {
     /// The port's protocol.
     pub protocol: Protocol,
     pub(super) address: SocketAddr,
-    pub(super) tunnel: Option<Tunneled>,
+    pub(super) tunnel: Option<TunneledPort>,
 }
 
-impl From<Onward> for Destination {
-    fn from(onward: Onward) -> Self {
+impl From<NextHop> for Destination {
+    fn from(onward: NextHop) -> Self {
         Self {
             tunnel: onward.tunnel,
             ..onward.address.into()
@@ -125,8 +126,8 @@ impl From<SocketAddr> for Destination {
 }
 
 /// A direct connection to a port on this host.
-impl From<Target> for Destination {
-    fn from(target: Target) -> Self {
+impl From<TunnelTarget> for Destination {
+    fn from(target: TunnelTarget) -> Self {
         Self {
             residence: target.residence,
             ..target.address.into()
@@ -144,7 +145,7 @@ impl fmt::Display for Destination {
     }
 }
 
-impl Target {
+impl TunnelTarget {
     pub(super) fn tag(self, service: &Service) -> u64 {
         let (host, name) = (&service.hostname, &service.name);
         // NUL is a safe separator: no field may contain control characters.
@@ -160,18 +161,18 @@ impl Target {
     /// tunnel.
     pub(super) fn destination(
         self,
-        access: Access,
+        access: PortAccess,
         service: &Service,
         snapshot: &Snapshot,
         host: &LocalHost,
     ) -> Result<Destination, ExclusionReason> {
-        let has_keys = !host.tunnel_keys.is_empty() && access != Access::Local;
+        let has_keys = !host.tunnel_keys.is_empty() && access != PortAccess::Local;
         let peer = snapshot.tunnel_hosts.get(&*service.hostname);
-        let is_required = host.is_private || access != Access::Public;
+        let is_required = host.is_private || access != PortAccess::Public;
         match peer.filter(|peer| has_keys && (is_required || peer.is_private)) {
             Some(peer) => Ok(Destination {
                 address: peer.address,
-                tunnel: Some(Tunneled {
+                tunnel: Some(TunneledPort {
                     address: self.address,
                     tag: self.tag(service),
                 }),

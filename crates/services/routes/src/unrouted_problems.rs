@@ -6,7 +6,7 @@ use problem::Problem;
 use super::{Exclusion, ExclusionReason, data_homes, instance_address::is_loopback};
 
 /// Returns the problem of a service whose instances are all backups.
-pub fn only_backups(service: &str) -> Problem {
+pub fn only_backups_problem(service: &str) -> Problem {
     Problem::warning("backup", format!("service {service} has only backups"))
         .about(service)
         .because("all its instances on live hosts have SidecarBackup=true or Backup=true, so only the oldest healthy one gets traffic")
@@ -25,7 +25,7 @@ pub enum PrivatePort {
 
 impl PrivatePort {
     /// Classifies the private port that a record has at `ip` and `port`.
-    pub fn at(ip: &str, port: u16) -> Self {
+    pub fn classify(ip: &str, port: u16) -> Self {
         match ip.parse().is_ok_and(|ip| is_loopback(&ip)) {
             true => Self::OnLoopback,
             false => Self::Unpublished(port),
@@ -91,7 +91,9 @@ impl Exclusion {
             ExclusionReason::NoTunnel => {
                 format!("run an agent of this version with the cluster's gossip key on {host}")
             }
-            ExclusionReason::SecondCopy(home) => return data_homes::second_copy(self, home),
+            ExclusionReason::SecondCopy(home) => {
+                return data_homes::second_copy_problem(self, home);
+            }
             ExclusionReason::NoPort => "publish the port with -p".to_owned(),
         };
         let (id, protocol) = (&self.id, self.protocol.as_str());

@@ -11,7 +11,8 @@ use problem::Reporter;
 use tokio::sync::watch;
 
 use super::{
-    Exclusion, Router, Routes, data_homes::divided_callers, only_backups, project_problems,
+    Exclusion, Router, Routes, data_homes::split_data_problems, only_backups_problem,
+    project_problems,
 };
 
 /// The state shared by all readers. Its version is the catalog's.
@@ -26,22 +27,22 @@ pub struct View {
     /// Whether routing has begun. A data plane keeps the routes of an earlier agent until then.
     pub is_routing: bool,
     /// Start-up steps that are not complete.
-    pub awaited: Vec<&'static str>,
+    pub pending_steps: Vec<&'static str>,
 }
 
 impl View {
-    /// The only entry of `awaited` until the writer has published a view.
+    /// The only entry of `pending_steps` until the writer has published a view.
     pub const START: &'static str = "start";
     /// The pending part of a host or guest whose catalog may be stale.
     pub const CHANGES: &'static str = "changes from a member";
 
     /// Returns the initial state, without records.
     pub fn empty(hostname: &str, cluster_name: &str) -> Self {
-        Self::of(Snapshot::empty(hostname, cluster_name))
+        Self::from_snapshot(Snapshot::empty(hostname, cluster_name))
     }
 
     /// Returns a view of routes without their catalog, for a process that receives only routes.
-    pub fn of_routes(routes: Routes) -> Arc<Self> {
+    pub fn from_routes(routes: Routes) -> Arc<Self> {
         Arc::new(Self {
             routes: Arc::new(routes),
             is_routing: true,
@@ -50,13 +51,13 @@ impl View {
     }
 
     /// Returns a view of a snapshot without routes.
-    pub fn of(snapshot: Snapshot) -> Self {
+    pub fn from_snapshot(snapshot: Snapshot) -> Self {
         Self {
             catalog: Arc::new(snapshot),
             routes: Arc::default(),
             host: Arc::default(),
             is_routing: false,
-            awaited: vec![Self::START],
+            pending_steps: vec![Self::START],
         }
     }
 }
@@ -73,13 +74,13 @@ pub struct RouteDeriver {
 }
 
 impl RouteDeriver {
-    /// Creates a deriver for a host that advertises `advertised`, see [`Router::of_host_at`].
-    pub fn of_host_at(advertised: IpAddr) -> Self {
+    /// Creates a deriver for a host that advertises `advertised`, see [`Router::for_host_at`].
+    pub fn for_host_at(advertised: IpAddr) -> Self {
         // Start above the numbers of an earlier agent: a data plane may still use its routes.
         let start = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         let start = start.unwrap_or(Duration::ZERO).as_millis();
         Self {
-            router: Router::of_host_at(advertised),
+            router: Router::for_host_at(advertised),
             routes: Arc::default(),
             exclusions: Reporter::default(),
             backups: Reporter::default(),
@@ -107,7 +108,7 @@ impl RouteDeriver {
     pub fn derive(&mut self, snapshot: &Snapshot, host: &LocalHost) -> Arc<Routes> {
         self.router.set_host(host);
         let newest = self.router.follow(snapshot);
-        let mut problems = divided_callers(&newest.named, host);
+        let mut problems = split_data_problems(&newest.named, host);
         problems.extend(project_problems::problems(host, &newest.named, snapshot));
         self.projects.set(problems);
         let current = &self.routes;
@@ -115,11 +116,11 @@ impl RouteDeriver {
         let is_unchanged = current.number > 0
             && current.host == host.address
             && current.by_port == newest.by_port
-            && current.after_return == newest.after_return
+            && current.after_ramp_up == newest.after_ramp_up
             && current.udp == newest.udp
             && current.named == newest.named
             && current.scrapes == newest.scrapes
-            && current.lasting == newest.lasting
+            && current.retained_instances == newest.retained_instances
             && current.former_addresses == newest.former_addresses
             && current.homes == newest.homes
             && current.vacant == newest.vacant
@@ -138,13 +139,14 @@ impl RouteDeriver {
             });
         }
         let services = self.router.only_backups.iter();
-        self.backups.set(services.map(|name| only_backups(name)));
+        self.backups
+            .set(services.map(|name| only_backups_problem(name)));
         self.routes.clone()
     }
 }
 
 /// Waits until routing begins; `None` if the writer ends before.
-pub async fn routing_begins(views_rx: &mut watch::Receiver<Arc<View>>) -> Option<()> {
+pub async fn wait_for_routing(views_rx: &mut watch::Receiver<Arc<View>>) -> Option<()> {
     views_rx
         .wait_for(|view| view.is_routing)
         .await

@@ -1,6 +1,6 @@
 //! Encodes routes and placements in the messages to proxy processes, which may run another version.
 //!
-//! The messages describe a [`Placement`] with four fields. No proxy needs to know why it serves a
+//! The messages describe a [`PortPlacement`] with four fields. No proxy needs to know why it serves a
 //! port, so `is_withheld` is only set where the other fields do not already imply the built-in
 //! proxy.
 
@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use catalog::ProxyMode;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Balancing, Endpoint, Intake, Placement, Route};
+use super::{Balancing, Endpoint, Intake, PortPlacement, Route};
 
 /// How the built-in proxy listens when it does not steer. Do not add variants: released proxies
 /// would fail to decode them.
@@ -26,18 +26,18 @@ enum Listen {
 /// The wire form of a placement. A port without a route is encoded like this, with all fields.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Flags {
+struct PlacementFlags {
     listen: Listen,
     is_private: bool,
     is_steered: bool,
     is_withheld: bool,
 }
 
-impl Flags {
-    fn new(placement: Placement, is_private: bool) -> Self {
+impl PlacementFlags {
+    fn new(placement: PortPlacement, is_private: bool) -> Self {
         let listen = match placement {
-            Placement::Unserved => Listen::Never,
-            Placement::External => Listen::Ceded,
+            PortPlacement::Unserved => Listen::Never,
+            PortPlacement::External => Listen::Ceded,
             _ if placement.fallback() == Some(Intake::Redirected) => Listen::Redirected,
             _ => Listen::Direct,
         };
@@ -49,15 +49,15 @@ impl Flags {
         }
     }
 
-    fn placement(&self) -> Placement {
+    fn placement(&self) -> PortPlacement {
         let placement = match self.listen {
-            Listen::Never => Placement::Unserved,
-            Listen::Ceded => Placement::External,
-            Listen::Redirected => Placement::builtin(Intake::Redirected),
+            Listen::Never => PortPlacement::Unserved,
+            Listen::Ceded => PortPlacement::External,
+            Listen::Redirected => PortPlacement::builtin(Intake::Redirected),
             Listen::Direct if self.is_private || self.is_withheld => {
-                Placement::builtin(Intake::Direct)
+                PortPlacement::builtin(Intake::Direct)
             }
-            Listen::Direct => Placement::default(),
+            Listen::Direct => PortPlacement::default(),
         };
         match self.is_steered {
             true => placement.with_steering(),
@@ -66,19 +66,19 @@ impl Flags {
     }
 }
 
-impl Serialize for Placement {
+impl Serialize for PortPlacement {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        Flags::new(*self, false).serialize(serializer)
+        PlacementFlags::new(*self, false).serialize(serializer)
     }
 }
 
-impl<'de> Deserialize<'de> for Placement {
+impl<'de> Deserialize<'de> for PortPlacement {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(Flags::deserialize(deserializer)?.placement())
+        Ok(PlacementFlags::deserialize(deserializer)?.placement())
     }
 }
 
-/// A [`Route`], borrowed for encoding. It repeats the [`Flags`] to leave out their defaults.
+/// A [`Route`], borrowed for encoding. It repeats the [`PlacementFlags`] to leave out their defaults.
 #[derive(Serialize, Deserialize)]
 struct WireRoute<'a> {
     service: Cow<'a, str>,
@@ -108,7 +108,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 
 impl Serialize for Route {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let flags = Flags::new(self.placement, self.is_private);
+        let flags = PlacementFlags::new(self.placement, self.is_private);
         let wire = WireRoute {
             service: Cow::Borrowed(&self.service),
             mode: self.mode,
@@ -129,7 +129,7 @@ impl Serialize for Route {
 impl<'de> Deserialize<'de> for Route {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let wire = WireRoute::deserialize(deserializer)?;
-        let flags = Flags {
+        let flags = PlacementFlags {
             listen: wire.listen,
             is_private: wire.is_private,
             is_steered: wire.is_steered,
@@ -159,12 +159,12 @@ mod tests {
 
     #[test]
     fn each_placement_of_a_route_has_its_released_text() {
-        let [direct, redirected] = [Intake::Direct, Intake::Redirected].map(Placement::builtin);
+        let [direct, redirected] = [Intake::Direct, Intake::Redirected].map(PortPlacement::builtin);
         for (flags, placement) in [
-            ("", Placement::default()),
+            ("", PortPlacement::default()),
             (
                 r#","is_steered":true"#,
-                Placement::default().with_steering(),
+                PortPlacement::default().with_steering(),
             ),
             (r#","is_private":true"#, direct),
             (r#","is_withheld":true"#, direct),
@@ -178,8 +178,8 @@ mod tests {
                 r#","listen":"redirected","is_steered":true"#,
                 redirected.with_steering(),
             ),
-            (r#","listen":"never""#, Placement::Unserved),
-            (r#","listen":"ceded""#, Placement::External),
+            (r#","listen":"never""#, PortPlacement::Unserved),
+            (r#","listen":"ceded""#, PortPlacement::External),
         ] {
             let text = route(flags);
             let decoded: Route = serde_json::from_str(&text).unwrap();
@@ -187,7 +187,7 @@ mod tests {
             assert_eq!(serde_json::to_string(&decoded).unwrap(), text);
             let alone = serde_json::to_string(&placement).unwrap();
             assert_eq!(
-                serde_json::from_str::<Placement>(&alone).unwrap(),
+                serde_json::from_str::<PortPlacement>(&alone).unwrap(),
                 placement
             );
         }
@@ -198,15 +198,15 @@ mod tests {
         for (flags, placement) in [
             (
                 r#","listen":"redirected","is_withheld":true"#,
-                Placement::builtin(Intake::Redirected),
+                PortPlacement::builtin(Intake::Redirected),
             ),
             (
                 r#","listen":"never","is_steered":true"#,
-                Placement::Unserved,
+                PortPlacement::Unserved,
             ),
             (
                 r#","listen":"ceded","is_steered":true"#,
-                Placement::External,
+                PortPlacement::External,
             ),
         ] {
             let decoded: Route = serde_json::from_str(&route(flags)).unwrap();
@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn port_without_a_route_has_all_flags() {
         assert_eq!(
-            serde_json::to_string(&Placement::default().with_steering()).unwrap(),
+            serde_json::to_string(&PortPlacement::default().with_steering()).unwrap(),
             r#"{"listen":"direct","is_private":false,"is_steered":true,"is_withheld":false}"#
         );
     }

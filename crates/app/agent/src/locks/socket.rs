@@ -8,10 +8,10 @@ use std::{
     time::Duration,
 };
 
-use cluster_state::locks::{self, Outcome};
+use cluster_state::locks::{self, LockOutcome};
 use discovery::docker::stand_in_callers::StandInCallers;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use net::linux::job_lock::{self, Question, Reply, Request, SOCKET_NAME};
+use net::linux::job_lock::{self, AgentQuery, LockRequest, Reply, SOCKET_NAME};
 use problem::{Problem, Reporter};
 use tokio::{
     net::UnixStream,
@@ -29,7 +29,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Accepts connections forever, and forwards their requests to the lock holder task.
 pub(super) async fn serve(
     directory: PathBuf,
-    requests_tx: mpsc::Sender<locks::Request>,
+    requests_tx: mpsc::Sender<locks::HolderRequest>,
     callers: StandInCallers,
 ) {
     let mut reporter = Reporter::default();
@@ -54,7 +54,7 @@ pub(super) async fn serve(
 
 async fn accept(
     directory: &Path,
-    requests_tx: &mpsc::Sender<locks::Request>,
+    requests_tx: &mpsc::Sender<locks::HolderRequest>,
     callers: &StandInCallers,
     reporter: &mut Reporter,
 ) -> io::Result<Infallible> {
@@ -64,7 +64,7 @@ async fn accept(
     loop {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
-                connections.push(answer(accepted?.0, requests_tx, callers));
+                connections.push(handle_request(accepted?.0, requests_tx, callers));
             }
             Some(_) = connections.next() => {}
             _ = checks.tick() => if !directory.join(SOCKET_NAME).exists() {
@@ -75,16 +75,16 @@ async fn accept(
 }
 
 /// Handles one container's request. Returns `None` on failure, after which the container retries.
-async fn answer(
+async fn handle_request(
     mut container: UnixStream,
-    requests_tx: &mpsc::Sender<locks::Request>,
+    requests_tx: &mpsc::Sender<locks::HolderRequest>,
     callers: &StandInCallers,
 ) -> Option<()> {
-    let question = timeout(REQUEST_TIMEOUT, Question::receive(&mut container)).await;
+    let question = timeout(REQUEST_TIMEOUT, AgentQuery::receive(&mut container)).await;
     let reply = match question.ok()?.ok()? {
-        Question::Lock(request) => take_lock(request, requests_tx).await?,
-        Question::End { service, .. } => {
-            if callers.need(&service).await {
+        AgentQuery::Lock(request) => take_lock(request, requests_tx).await?,
+        AgentQuery::MayExit { service, .. } => {
+            if callers.must_keep_serving(&service).await {
                 Reply::Held(format!("a caller of {service} may be stopping"))
             } else {
                 Reply::Granted(format!("the stand-in for {service} may exit"))
@@ -94,20 +94,23 @@ async fn answer(
     reply.send(&mut container).await.ok()
 }
 
-async fn take_lock(request: Request, requests_tx: &mpsc::Sender<locks::Request>) -> Option<Reply> {
-    let Request { job, dependencies } = request;
+async fn take_lock(
+    request: LockRequest,
+    requests_tx: &mpsc::Sender<locks::HolderRequest>,
+) -> Option<Reply> {
+    let LockRequest { job, dependencies } = request;
     let (outcome_tx, outcome_rx) = oneshot::channel();
     let granted = format!("job {job} has its lock");
-    let attempt = locks::Request::Job {
+    let attempt = locks::HolderRequest::Job {
         job,
         dependencies,
         outcome_tx,
     };
     requests_tx.send(attempt).await.ok()?;
     Some(match outcome_rx.await.ok()? {
-        Outcome::Granted(None) => Reply::Granted(granted),
-        Outcome::Granted(Some(warning)) => Reply::Granted(warning.to_string()),
-        Outcome::Held(problem) => Reply::Held(problem.to_string()),
-        Outcome::Failed(problem) => Reply::Failed(problem.to_string()),
+        LockOutcome::Granted(None) => Reply::Granted(granted),
+        LockOutcome::Granted(Some(warning)) => Reply::Granted(warning.to_string()),
+        LockOutcome::Held(problem) => Reply::Held(problem.to_string()),
+        LockOutcome::Failed(problem) => Reply::Failed(problem.to_string()),
     })
 }

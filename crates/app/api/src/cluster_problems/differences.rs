@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api_types::{DeployProgress, DifferenceKind};
 use deploy_state::{ContainerStatus, ServiceStatus};
 use problem::Problem;
-use sys::text::{abridged, some_of};
+use sys::text::{format_list, truncate_list};
 
 use crate::schema::ClusterProblems;
 
@@ -38,27 +38,30 @@ pub(super) fn report<'a>(
                 .extend(replaced.map(|status| status.qualified.clone()));
             document
                 .notes
-                .push(format!("{} is in progress", title(status)));
+                .push(format!("{} is in progress", describe_deploy(status)));
             in_transition.push(project);
         } else if let Some(status) = statuses.iter().find(|status| is_unfinished(status)) {
             let mut unfinished = statuses.iter().filter(|status| is_unfinished(status));
             let remedy = if unfinished.all(|status| is_dropped(status)) {
-                clear_host(status)
+                clear_host_remedy(status)
             } else {
                 "deploy again, either with a fix or from the last working revision".to_owned()
             };
-            let problem = Problem::warning("release", format!("{} did not finish", title(status)))
-                .about(project)
-                .because(revisions(&statuses))
-                .fix(remedy);
+            let problem = Problem::warning(
+                "release",
+                format!("{} did not finish", describe_deploy(status)),
+            )
+            .about(project)
+            .because(describe_revisions(&statuses))
+            .fix(remedy);
             document.problems.push(problem.into());
             in_transition.push(project);
         }
         let others = statuses.iter().filter(|status| !is_unfinished(status));
         for status in others {
-            if let Some(mut problem) = not_running(status, is_reported) {
+            if let Some(mut problem) = not_running_warning(status, is_reported) {
                 if is_dropped(status) {
-                    problem = problem.fix(clear_host(status));
+                    problem = problem.fix(clear_host_remedy(status));
                 }
                 document.problems.push(problem.into());
             }
@@ -67,14 +70,14 @@ pub(super) fn report<'a>(
     in_transition
 }
 
-fn clear_host(ServiceStatus { host, project, .. }: &ServiceStatus) -> String {
+fn clear_host_remedy(ServiceStatus { host, project, .. }: &ServiceStatus) -> String {
     format!(
         "{project} no longer uses {host}; to clear that host, list it as `HOST: []` in \
          sidecar.yaml for one `sidecar up` or `down`"
     )
 }
 
-fn title(
+fn describe_deploy(
     ServiceStatus {
         project, revision, ..
     }: &ServiceStatus,
@@ -87,13 +90,13 @@ fn title(
 }
 
 fn is_unfinished(status: &ServiceStatus) -> bool {
-    status.lasting_difference().is_some_and(|difference| {
+    status.persistent_difference().is_some_and(|difference| {
         status.progress == DeployProgress::Pending || difference.kind == DifferenceKind::Outdated
     })
 }
 
 /// Describes which revision each service runs on which hosts, unfinished services first.
-fn revisions(statuses: &[&ServiceStatus]) -> String {
+fn describe_revisions(statuses: &[&ServiceStatus]) -> String {
     let mut services = BTreeMap::<_, BTreeMap<String, BTreeSet<&str>>>::new();
     for status in statuses {
         let mut states = Vec::from_iter(status.running().map(ContainerStatus::describe_revision));
@@ -111,13 +114,16 @@ fn revisions(statuses: &[&ServiceStatus]) -> String {
     let sentences = services.into_iter().map(|((_, service), states)| {
         let states = states
             .into_iter()
-            .map(|(state, hosts)| format!("{state} on {}", some_of(hosts)));
+            .map(|(state, hosts)| format!("{state} on {}", format_list(hosts)));
         format!("{service} runs {}", Vec::from_iter(states).join(" and "))
     });
-    abridged(Vec::from_iter(sentences), NAMED_MAX).join("; ")
+    truncate_list(Vec::from_iter(sentences), NAMED_MAX).join("; ")
 }
 
-fn not_running(status: &ServiceStatus, is_reported: &dyn Fn(&str) -> bool) -> Option<Problem> {
+fn not_running_warning(
+    status: &ServiceStatus,
+    is_reported: &dyn Fn(&str) -> bool,
+) -> Option<Problem> {
     let difference = status.reported_difference()?;
     if difference.container.as_deref().is_some_and(is_reported) {
         return None;

@@ -51,7 +51,7 @@ mod tests {
     use deploy_state::{DeployEvent, DeployGoal, DeployRecord, ServiceGoal};
 
     use super::{
-        super::merge::{self, Answer},
+        super::merge::{self, HostResponse},
         *,
     };
 
@@ -94,9 +94,9 @@ mod tests {
                 projects: vec![record.project_hosts()],
                 ..HostReport::default()
             };
-            (host.to_owned(), Answer::Report(report))
+            (host.to_owned(), HostResponse::Report(report))
         });
-        let problems = merge::document(&answers, "one", Timestamp::EPOCH).problems;
+        let problems = merge::merge_reports(&answers, "one", Timestamp::EPOCH).problems;
         Vec::from_iter(problems.into_iter().map(|entry| entry.problem.remedy))
     }
 

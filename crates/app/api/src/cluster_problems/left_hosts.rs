@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use catalog::{Service, Snapshot};
 use problem::Problem;
-use sys::text::at_most;
+use sys::text::format_list_up_to;
 
 /// An instance that stopped within this time before its host left counts as lost with the host.
-const FAREWELL: Duration = Duration::from_secs(10);
+const LEAVE_WINDOW: Duration = Duration::from_secs(10);
 /// Maximum number of hosts to report, and of services named for each.
 const HOSTS_MAX: usize = 16;
 const SERVICES_MAX: usize = 4;
@@ -21,7 +21,7 @@ pub(super) fn problems(catalog: &Snapshot) -> Vec<Problem> {
     let problems = left.filter_map(|host| {
         let mut lost = Vec::new();
         for record in catalog.hosts.get(&*host.name)?.services() {
-            if record.updated < host.since.minus(FAREWELL)
+            if record.updated < host.since.minus(LEAVE_WINDOW)
                 || !is_service(record)
                 || lost.contains(&&record.name)
             {
@@ -46,7 +46,7 @@ pub(super) fn problems(catalog: &Snapshot) -> Vec<Problem> {
             .about(&host.name)
             .because(format!(
                 "it had the last instances of {}",
-                at_most(lost, SERVICES_MAX)
+                format_list_up_to(lost, SERVICES_MAX)
             ))
             .fix("run `sidecar doctor` on that host, or start these services on another host")
             .run("sidecar members")

@@ -3,39 +3,40 @@
 use catalog::Timestamp;
 use deploy_state::ServiceStatus;
 use problem::{Problem, Severity};
-use sys::text::at_most;
+use sys::text::format_list_up_to;
 
 use super::{differences, dropped_hosts, host_report::HostReport, releases};
 use crate::schema::{ClusterProblem, ClusterProblems};
 
 /// Maximum number of problems of one host, and of all hosts. Failures come first.
-pub(super) const OF_HOST_MAX: usize = 32;
-const OF_CLUSTER_MAX: usize = 256;
+pub(super) const HOST_PROBLEMS_MAX: usize = 32;
+const CLUSTER_PROBLEMS_MAX: usize = 256;
 /// Maximum number of hosts named in one message.
 const NAMED_MAX: usize = 4;
 
 #[derive(Debug)]
-pub(super) enum Answer {
+pub(super) enum HostResponse {
     Report(HostReport),
     Silent,
     /// The host's version does not support the query.
-    Unasked,
+    Unsupported,
 }
 
 /// Merges the hosts' responses. `answers` pairs each with its host name, and includes that of
 /// `own_host`.
-pub(super) fn document(
-    answers: &[(String, Answer)],
+pub(super) fn merge_reports(
+    answers: &[(String, HostResponse)],
     own_host: &str,
     now: Timestamp,
 ) -> ClusterProblems {
-    let hosts_with = |is_wanted: fn(&Answer) -> bool| {
+    let hosts_with = |is_wanted: fn(&HostResponse) -> bool| {
         let hosts = answers.iter().filter(|(_, answer)| is_wanted(answer));
-        Some(at_most(hosts.map(|(host, _)| host), NAMED_MAX)).filter(|hosts| !hosts.is_empty())
+        Some(format_list_up_to(hosts.map(|(host, _)| host), NAMED_MAX))
+            .filter(|hosts| !hosts.is_empty())
     };
     let (mut reports, mut running) = (Vec::new(), Vec::new());
     for (host, answer) in answers {
-        if let Answer::Report(report) = answer {
+        if let HostResponse::Report(report) = answer {
             reports.push((host.as_str(), report));
             running.extend(
                 report
@@ -47,10 +48,10 @@ pub(super) fn document(
         }
     }
     let mut document = ClusterProblems {
-        problems: of_others(&reports, own_host),
+        problems: problems_of_other_hosts(&reports, own_host),
         ..ClusterProblems::default()
     };
-    if let Some(hosts) = hosts_with(|answer| matches!(answer, Answer::Silent)) {
+    if let Some(hosts) = hosts_with(|answer| matches!(answer, HostResponse::Silent)) {
         let problem = Problem::warning("hosts", format!("no answer from {hosts}"))
             .because("their problems are not listed")
             .run("sidecar members");
@@ -70,15 +71,18 @@ pub(super) fn document(
     };
     let in_transition = differences::report(&statuses, &is_reported, &is_dropped, &mut document);
     running.retain(|(_, release)| !in_transition.contains(&&*release.image.project));
-    releases::judge(&running, now, &mut document);
-    if let Some(hosts) =
-        hosts_with(|answer| matches!(answer, Answer::Report(HostReport { releases: None, .. })))
-    {
+    releases::report_mismatches(&running, now, &mut document);
+    if let Some(hosts) = hosts_with(|answer| {
+        matches!(
+            answer,
+            HostResponse::Report(HostReport { releases: None, .. })
+        )
+    }) {
         document.notes.push(format!(
             "the versions deployed on {hosts} are unknown: Docker did not list them in time"
         ));
     }
-    if let Some(hosts) = hosts_with(|answer| matches!(answer, Answer::Unasked)) {
+    if let Some(hosts) = hosts_with(|answer| matches!(answer, HostResponse::Unsupported)) {
         document.notes.push(format!(
             "older agents do not share their problems; run `sidecar doctor` on {hosts}"
         ));
@@ -87,19 +91,19 @@ pub(super) fn document(
 }
 
 /// Returns the other hosts' problems without duplicates, omitting those that this host has too.
-fn of_others(reports: &[(&str, &HostReport)], own_host: &str) -> Vec<ClusterProblem> {
+fn problems_of_other_hosts(reports: &[(&str, &HostReport)], own_host: &str) -> Vec<ClusterProblem> {
     let own = reports.iter().find(|(host, _)| *host == own_host);
     let is_own = |problem: &Problem| own.is_some_and(|(_, own)| own.problems.contains(problem));
     let mut merged: Vec<ClusterProblem> = Vec::new();
     for severity in [Severity::Failed, Severity::Warning] {
         for &(host, report) in reports {
-            let problems = report.problems.iter().take(OF_HOST_MAX);
+            let problems = report.problems.iter().take(HOST_PROBLEMS_MAX);
             for problem in
                 problems.filter(|problem| problem.severity == severity && !is_own(problem))
             {
                 if let Some(same) = merged.iter_mut().find(|other| other.problem == *problem) {
                     same.hosts.push(host.to_owned());
-                } else if merged.len() < OF_CLUSTER_MAX {
+                } else if merged.len() < CLUSTER_PROBLEMS_MAX {
                     merged.push(ClusterProblem {
                         hosts: vec![host.to_owned()],
                         problem: problem.clone(),
@@ -118,7 +122,7 @@ mod tests {
     #[test]
     fn each_problem_is_listed_once_and_an_older_agent_is_not_silent() {
         let report = |problems: &[&Problem]| {
-            Answer::Report(HostReport {
+            HostResponse::Report(HostReport {
                 problems: problems.iter().copied().cloned().collect(),
                 releases: Some(Vec::new()),
                 ..HostReport::default()
@@ -130,11 +134,11 @@ mod tests {
             ("a", report(&[&everywhere])),
             ("b", report(&[&everywhere, &twice])),
             ("c", report(&[&Problem::failed("dns", "broken"), &twice])),
-            ("frozen", Answer::Silent),
-            ("old", Answer::Unasked),
+            ("frozen", HostResponse::Silent),
+            ("old", HostResponse::Unsupported),
         ];
         let answers = answers.map(|(host, answer)| (host.to_owned(), answer));
-        let document = document(&answers, "a", Timestamp::EPOCH);
+        let document = merge_reports(&answers, "a", Timestamp::EPOCH);
         let lines = document
             .problems
             .iter()

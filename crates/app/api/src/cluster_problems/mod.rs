@@ -25,9 +25,9 @@ use std::{
 
 use cluster_state::{
     member_meta,
-    peer_query::{self, Topic},
+    peer_query::{self, QueryTopic},
 };
-use deploy_state::{DEPLOY_TIMEOUT, Deploys, ENGINE_TIMEOUT, ServiceStatus};
+use deploy_state::{DEPLOY_TIMEOUT, DeployStore, ENGINE_TIMEOUT, ServiceStatus};
 use docker::DockerClient;
 use futures_util::future::join_all;
 use memberlist::{Handle, JoinErrorKind};
@@ -40,7 +40,7 @@ use tokio::{
     time::Instant,
 };
 
-use self::{host_report::HostReport, merge::Answer, releases::Release};
+use self::{host_report::HostReport, merge::HostResponse, releases::Release};
 use crate::{
     audience::Audience,
     explain::Engine,
@@ -48,16 +48,16 @@ use crate::{
 };
 
 /// Timeout for a member's response.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of service statuses in a report. Those with a difference come first.
 const STATUSES_MAX: usize = 256;
 /// Cache lifetime of the merged response, per host in the cluster. The query rate thus grows with
 /// neither the number of clients nor the number of hosts.
-const SHARED_PER_HOST: Duration = Duration::from_millis(40);
+const CACHE_TTL_PER_HOST: Duration = Duration::from_millis(40);
 
 /// Query for another agent's [`HostReport`].
 #[derive(Debug, Serialize, Deserialize)]
-pub struct PeerQuestion {
+pub struct ProblemsQuery {
     /// Maximum number of problems in the response.
     problems: usize,
     /// If set, requests only the deploy status of this project.
@@ -65,10 +65,10 @@ pub struct PeerQuestion {
     project: Option<String>,
 }
 
-impl peer_query::Question for PeerQuestion {
-    const TOPIC: Topic = Topic::Problems;
-    const TIMEOUT: Duration = ANSWER_TIMEOUT;
-    type Answer = HostReport;
+impl peer_query::PeerQuery for ProblemsQuery {
+    const TOPIC: QueryTopic = QueryTopic::Problems;
+    const TIMEOUT: Duration = RESPONSE_TIMEOUT;
+    type Response = HostReport;
 }
 
 /// Queries the other members for their problems, and responds to their queries.
@@ -76,7 +76,7 @@ impl peer_query::Question for PeerQuestion {
 pub struct ProblemReader {
     gossip: Handle,
     views_rx: watch::Receiver<Arc<View>>,
-    pub deploys: Deploys,
+    pub deploys: DeployStore,
     /// The cached response body and its expiry time.
     latest: Mutex<Option<(String, Instant)>>,
 }
@@ -92,14 +92,14 @@ impl ProblemReader {
         let docker = engine.map(|engine| DockerClient::new(engine.endpoint, engine.resolver));
         Self {
             gossip,
-            deploys: Deploys::load(views_rx.clone(), docker, directory).await,
+            deploys: DeployStore::load(views_rx.clone(), docker, directory).await,
             views_rx,
             latest: Mutex::default(),
         }
     }
 
     /// Returns this host's report. For a confidential problem, it includes only the headline.
-    pub async fn answer(&self, question: &PeerQuestion) -> HostReport {
+    pub async fn local_report(&self, question: &ProblemsQuery) -> HostReport {
         let project = question.project.as_deref();
         let images = async {
             if project.is_some() {
@@ -122,10 +122,10 @@ impl ProblemReader {
         statuses.truncate(STATUSES_MAX);
         let problems = problem::current()
             .into_iter()
-            .take(question.problems.min(merge::OF_HOST_MAX));
+            .take(question.problems.min(merge::HOST_PROBLEMS_MAX));
         let conceal = |problem: Problem| match problem.headline {
             Some(_) => Audience::Anonymous
-                .problem(problem)
+                .redact_problem(problem)
                 .fix("to see the cause and the fix")
                 .run("sidecar doctor"),
             None => problem,
@@ -139,7 +139,7 @@ impl ProblemReader {
     }
 
     /// Returns the JSON of [`ClusterProblems`].
-    pub(crate) async fn document(&self) -> String {
+    pub(crate) async fn cached_json(&self) -> String {
         let mut latest = self.latest.lock().await;
         if let Some((document, _)) = latest.as_ref().filter(|(_, end)| Instant::now() < *end) {
             return document.clone();
@@ -152,7 +152,7 @@ impl ProblemReader {
         let document = encode(&problems);
         *latest = Some((
             document.clone(),
-            Instant::now() + SHARED_PER_HOST.mul_f64(hosts as f64),
+            Instant::now() + CACHE_TTL_PER_HOST.mul_f64(hosts as f64),
         ));
         document
     }
@@ -161,28 +161,28 @@ impl ProblemReader {
     async fn collect(&self) -> (ClusterProblems, usize) {
         let own_name = self.views_rx.borrow().catalog.hostname.to_string();
         let mut members = self.gossip.members();
-        members.retain(|member| member.name != own_name && member_meta::is_ours(&member.meta));
+        members.retain(|member| member.name != own_name && member_meta::is_agent(&member.meta));
 
-        let question = PeerQuestion {
-            problems: merge::OF_HOST_MAX,
+        let question = ProblemsQuery {
+            problems: merge::HOST_PROBLEMS_MAX,
             project: None,
         };
         let (own, others) = tokio::join!(
-            self.answer(&question),
-            peer_query::ask(&self.gossip, &own_name, members, &question)
+            self.local_report(&question),
+            peer_query::query_members(&self.gossip, &own_name, members, &question)
         );
-        let mut answers = vec![(own_name.clone(), Answer::Report(own))];
+        let mut answers = vec![(own_name.clone(), HostResponse::Report(own))];
         for (member, result) in others {
             let answer = match result {
-                Ok(report) => Answer::Report(report),
-                Err(error) if error.kind == JoinErrorKind::Unsupported => Answer::Unasked,
-                Err(_) => Answer::Silent,
+                Ok(report) => HostResponse::Report(report),
+                Err(error) if error.kind == JoinErrorKind::Unsupported => HostResponse::Unsupported,
+                Err(_) => HostResponse::Silent,
             };
             let place = answers.partition_point(|(name, _)| *name < member.name);
             answers.insert(place, (member.name, answer));
         }
         (
-            merge::document(&answers, &own_name, SystemTime::now().into()),
+            merge::merge_reports(&answers, &own_name, SystemTime::now().into()),
             answers.len(),
         )
     }
@@ -216,7 +216,8 @@ impl ProblemReader {
             ..HostReport::default()
         };
         let missing = own.statuses.iter().filter(|status| {
-            status.lasting_difference().is_some() && dropped_hosts::is_idle(status, &own.statuses)
+            status.persistent_difference().is_some()
+                && dropped_hosts::is_idle(status, &own.statuses)
         });
         let projects = BTreeSet::from_iter(missing.map(|status| status.project.as_str()));
         let asked = Vec::from_iter(projects.into_iter().map(|name| self.ask_peers_of(name)));
@@ -236,11 +237,11 @@ impl ProblemReader {
         let hosts = known.unwrap_or_default().of_last_deploy;
         let mut members = self.gossip.members();
         members.retain(|member| member.name != own_name && hosts.contains(&member.name));
-        let question = PeerQuestion {
+        let question = ProblemsQuery {
             problems: 0,
             project: Some(project.to_owned()),
         };
-        let answers = peer_query::ask(&self.gossip, &own_name, members, &question).await;
+        let answers = peer_query::query_members(&self.gossip, &own_name, members, &question).await;
         answers
             .into_iter()
             .filter_map(|(member, report)| Some((member.name, report.ok()?)))
@@ -250,13 +251,13 @@ impl ProblemReader {
 
 #[cfg(test)]
 mod tests {
-    use sys::released::{assert_messages_survive, gossip};
+    use sys::release_fixtures::{assert_messages_survive, gossip};
 
     use super::*;
 
     #[test]
     fn messages_of_releases_are_read_and_written_whole() {
-        assert_messages_survive::<PeerQuestion>(gossip("problems-question"));
+        assert_messages_survive::<ProblemsQuery>(gossip("problems-question"));
         assert_messages_survive::<HostReport>(gossip("problems-answer"));
     }
 }

@@ -7,9 +7,9 @@ use deploy_state::{DeployRecord, ProjectRevision, ServiceStatus};
 use discovery::docker::images::ServiceImage;
 use problem::Problem;
 use serde::{Deserialize, Serialize};
-use sys::text::{abridged, at_most};
+use sys::text::{format_list_up_to, truncate_list};
 
-use crate::{durations::span, schema::ClusterProblems};
+use crate::{durations::format_duration, schema::ClusterProblems};
 
 /// Maximum number of services, and of hosts, named in one message.
 const NAMED_MAX: usize = 3;
@@ -25,7 +25,7 @@ pub(super) struct Release {
 }
 
 /// The name of a host, and its release.
-pub(super) type OnHost<'a> = (&'a str, &'a Release);
+pub(super) type HostRelease<'a> = (&'a str, &'a Release);
 
 impl Release {
     /// Adds the revision and the time of its deploy to a running image.
@@ -80,15 +80,19 @@ impl Release {
         }
         text.extend(
             self.deployed
-                .map(|at| format!(", deployed {} ago", span(now.since(at)))),
+                .map(|at| format!(", deployed {} ago", format_duration(now.since(at)))),
         );
         text
     }
 }
 
 /// Adds a warning for each project whose releases differ.
-pub(super) fn judge(all: &[OnHost<'_>], now: Timestamp, document: &mut ClusterProblems) {
-    let mut services: Vec<(&str, Vec<OnHost<'_>>)> = Vec::new();
+pub(super) fn report_mismatches(
+    all: &[HostRelease<'_>],
+    now: Timestamp,
+    document: &mut ClusterProblems,
+) {
+    let mut services: Vec<(&str, Vec<HostRelease<'_>>)> = Vec::new();
     for &(host, release) in all {
         let name = release.image.service.as_str();
         match services.binary_search_by_key(&name, |(name, _)| name) {
@@ -97,7 +101,7 @@ pub(super) fn judge(all: &[OnHost<'_>], now: Timestamp, document: &mut ClusterPr
         }
     }
     for project in services.chunk_by(|left, right| project_of(left.0) == project_of(right.0)) {
-        if let Some((names, hosts)) = find(project, now) {
+        if let Some((names, hosts)) = find_mismatches(project, now) {
             let problem = Problem::warning(
                 "release",
                 format!("hosts run different versions of {names}"),
@@ -116,7 +120,10 @@ fn project_of(service: &str) -> &str {
 
 /// Returns the names of the services for which a host differs from the latest deploy, and a
 /// description of the hosts of the first such service.
-fn find(services: &[(&str, Vec<OnHost<'_>>)], now: Timestamp) -> Option<(String, String)> {
+fn find_mismatches(
+    services: &[(&str, Vec<HostRelease<'_>>)],
+    now: Timestamp,
+) -> Option<(String, String)> {
     let (mut names, mut description) = (Vec::new(), None);
     for (name, hosts) in services {
         let (latest_host, latest) = hosts.iter().max_by_key(|(_, release)| release.deployed)?;
@@ -129,10 +136,10 @@ fn find(services: &[(&str, Vec<OnHost<'_>>)], now: Timestamp) -> Option<(String,
         if !texts.is_empty() {
             texts.insert(0, latest.describe(latest_host, now));
             names.push(*name);
-            description.get_or_insert_with(|| abridged(texts, NAMED_MAX).join("; "));
+            description.get_or_insert_with(|| truncate_list(texts, NAMED_MAX).join("; "));
         }
     }
-    Some((at_most(names, NAMED_MAX), description?))
+    Some((format_list_up_to(names, NAMED_MAX), description?))
 }
 
 #[cfg(test)]
@@ -199,7 +206,7 @@ mod tests {
             release.image.service = "shop/web".into();
         }
         let mut document = ClusterProblems::default();
-        judge(
+        report_mismatches(
             &[
                 ("n1", &web[0]),
                 ("n1", &api[0]),

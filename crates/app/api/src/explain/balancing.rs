@@ -2,16 +2,16 @@
 
 use catalog::Sticky;
 use problem::{Finding, Problem};
-use sys::text::at_most;
+use sys::text::format_list_up_to;
 
-use super::{LISTED_MAX, World};
+use super::{ExplainContext, LISTED_MAX};
 use crate::schema::{Endpoint, Host, HostKind, HostState, Instance, Route};
 
 /// Version prefixes of the releases that do not support the load-balancing labels.
 const OLDER_VERSIONS: [&str; 3] = ["0.1.", "0.2.", "0.3."];
 
 /// Reports the effect of the load-balancing labels on a route.
-pub(super) fn effects(route: &Route, world: &World) -> Vec<Finding> {
+pub(super) fn route_steps(route: &Route, world: &ExplainContext) -> Vec<Finding> {
     let Some(balancing) = &route.balancing else {
         return Vec::new();
     };
@@ -28,7 +28,7 @@ pub(super) fn effects(route: &Route, world: &World) -> Vec<Finding> {
             format!("{means} keeps a client with one instance, on every host"),
         ));
         if let Sticky::Cookie(name) = &sticky
-            && names_a_session(name)
+            && is_session_cookie(name)
         {
             let lost = Problem::warning(
                 "sticky",
@@ -46,7 +46,7 @@ pub(super) fn effects(route: &Route, world: &World) -> Vec<Finding> {
             .filter(|instance| instance.sticky != balancing.sticky)
             .peekable();
         if differing.peek().is_some() {
-            let ids = at_most(differing.map(|instance| &instance.id), LISTED_MAX);
+            let ids = format_list_up_to(differing.map(|instance| &instance.id), LISTED_MAX);
             let mixed =
                 Problem::warning("sticky", format!("Sticky={sticky} also applies to {ids}"))
                     .because("the oldest instance with the label decides")
@@ -63,7 +63,10 @@ pub(super) fn effects(route: &Route, world: &World) -> Vec<Finding> {
         ("backup", &balancing.standby, "standing by, without traffic"),
     ] {
         if !endpoints.is_empty() {
-            steps.push(Finding::ok(step, format!("{effect}: {}", names(endpoints))));
+            steps.push(Finding::ok(
+                step,
+                format!("{effect}: {}", describe_endpoints(endpoints)),
+            ));
         }
     }
     let instances = world.instances.iter();
@@ -74,7 +77,7 @@ pub(super) fn effects(route: &Route, world: &World) -> Vec<Finding> {
         && existing.all(|instance| instance.backup)
         && route.silent.is_empty()
     {
-        steps.push(routes::only_backups(&route.service).into());
+        steps.push(routes::only_backups_problem(&route.service).into());
     }
     if balancing.closes {
         steps.push(Finding::ok(
@@ -86,54 +89,57 @@ pub(super) fn effects(route: &Route, world: &World) -> Vec<Finding> {
     steps
 }
 
-/// Like `effects`, for all routes of an instance's service. Also warns if the instance is a backup
+/// Like `route_steps`, for all routes of an instance's service. Also warns if the instance is a backup
 /// that gets all traffic.
-pub(super) fn of_instance(instance: &Instance, world: &World) -> Vec<Finding> {
+pub(super) fn instance_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
     let mut steps = Vec::new();
     for route in routes_of(instance, world).take(LISTED_MAX) {
-        if instance.backup && has(&route.endpoints, instance) {
+        if instance.backup && contains_instance(&route.endpoints, instance) {
             let serving = Problem::warning("backup", "it is a backup, and gets all traffic");
             steps.push(serving.because("no primary is healthy").into());
         }
-        steps.extend(effects(route, world));
+        steps.extend(route_steps(route, world));
     }
     steps
 }
 
 /// Whether the instance is a backup without traffic.
-pub(super) fn stands_by(instance: &Instance, world: &World) -> bool {
-    routes_of(instance, world).any(|route| standby(route, instance).is_some())
+pub(super) fn is_standby_backup(instance: &Instance, world: &ExplainContext) -> bool {
+    routes_of(instance, world).any(|route| standby_step(route, instance).is_some())
 }
 
-fn routes_of<'a>(instance: &Instance, world: &'a World) -> impl Iterator<Item = &'a Route> {
+fn routes_of<'a>(
+    instance: &Instance,
+    world: &'a ExplainContext,
+) -> impl Iterator<Item = &'a Route> {
     world
         .routes_of(&instance.name)
         .filter(|_| !instance.is_gone())
 }
 
 /// Reports an instance that a route leaves out because it is a backup.
-pub(super) fn standby(route: &Route, instance: &Instance) -> Option<Finding> {
-    let is_standby = has(&route.balancing.as_ref()?.standby, instance);
+pub(super) fn standby_step(route: &Route, instance: &Instance) -> Option<Finding> {
+    let is_standby = contains_instance(&route.balancing.as_ref()?.standby, instance);
     is_standby.then(|| {
         Finding::ok(
             "route",
             format!(
                 "it is a backup; {} routes to {} for now",
                 route.service_port,
-                names(&route.endpoints)
+                describe_endpoints(&route.endpoints)
             ),
         )
     })
 }
 
 /// Whether a cookie is named like those of web frameworks: `JSESSIONID`, `PHPSESSID`, `connect.sid`, or Socket.IO's `io`.
-fn names_a_session(cookie: &str) -> bool {
+fn is_session_cookie(cookie: &str) -> bool {
     let cookie = cookie.to_ascii_lowercase();
     let last_word = cookie.rsplit(['.', '_', '-']).next();
     cookie.contains("sess") || cookie == "io" || last_word == Some("sid")
 }
 
-fn older_hosts(world: &World) -> Option<Finding> {
+fn older_hosts(world: &ExplainContext) -> Option<Finding> {
     let is_older = |host: &&Host| {
         host.kind == HostKind::GoSidecar
             || OLDER_VERSIONS
@@ -151,7 +157,7 @@ fn older_hosts(world: &World) -> Option<Finding> {
             "hosts",
             format!(
                 "Sticky, SidecarBackup and OnUnhealthy have no effect on {}",
-                at_most(names, LISTED_MAX)
+                format_list_up_to(names, LISTED_MAX)
             ),
         )
         .because("agents before 0.4.0 send their clients to any healthy instance")
@@ -160,14 +166,14 @@ fn older_hosts(world: &World) -> Option<Finding> {
     })
 }
 
-fn has(endpoints: &[Endpoint], instance: &Instance) -> bool {
+fn contains_instance(endpoints: &[Endpoint], instance: &Instance) -> bool {
     endpoints
         .iter()
         .any(|endpoint| endpoint.hostname == instance.hostname && endpoint.id == instance.id)
 }
 
-fn names(endpoints: &[Endpoint]) -> String {
-    at_most(
+fn describe_endpoints(endpoints: &[Endpoint]) -> String {
+    format_list_up_to(
         endpoints
             .iter()
             .map(|endpoint| format!("{} at {}", endpoint.id, endpoint.hostname)),

@@ -1,36 +1,36 @@
 //! Explanation of one instance, from its container to its clients.
 
 use catalog::Status;
-use problem::{Finding, Mark, Problem, shell_word};
-use sys::text::counted;
+use problem::{Finding, Mark, Problem, shell_quote};
+use sys::text::pluralize;
 
 use super::{
-    DOCTOR, World, as_step, balancing, has_failed, loopback, part,
-    plane::{self, way},
-    port::{rivals, title},
-    project, refusals, silence, unknown,
+    DOCTOR, ExplainContext, as_step, balancing, build_part, has_failed, loopback,
+    plane::{self, describe_endpoint},
+    port::{conflicting_claims, display_name},
+    project, rejections, unknown, unresponsive_hosts,
 };
 use crate::{
-    durations::{age, millis, span},
+    durations::{age, format_duration, format_millis},
     schema::{CheckStatus, Endpoint, HostState, Instance, InstanceStatus, Part, Port, Transport},
 };
 
-pub(super) fn explain(instance: &Instance, world: &World) -> Part {
+pub(super) fn explain(instance: &Instance, world: &ExplainContext) -> Part {
     let mut steps = Vec::new();
     let is_own = world.is_own(instance);
     if is_own {
-        steps.extend(sources(instance, world));
-        steps.extend(world.remarks(&[&instance.id, &instance.name]));
+        steps.extend(source_steps(instance, world));
+        steps.extend(world.diagnostics(&[&instance.id, &instance.name]));
     }
-    steps.extend(check(instance, world));
-    steps.extend([record(instance, world), host(instance, world)]);
-    steps.extend(world.broken_paths(Mark::Failed, |peer| peer == instance.hostname));
+    steps.extend(check_steps(instance, world));
+    steps.extend([record_step(instance, world), host_step(instance, world)]);
+    steps.extend(world.unreachable_peer_steps(Mark::Failed, |peer| peer == instance.hostname));
     if !instance.is_gone() {
         // Clients on the unreachable hosts cannot reach this instance.
-        steps.extend(world.broken_paths(Mark::Warning, |_| is_own));
-        steps.extend(ports(instance, world));
+        steps.extend(world.unreachable_peer_steps(Mark::Warning, |_| is_own));
+        steps.extend(port_steps(instance, world));
     }
-    steps.extend(project::data(
+    steps.extend(project::home_steps(
         &instance.name,
         Some(&instance.hostname),
         world,
@@ -58,21 +58,21 @@ pub(super) fn explain(instance: &Instance, world: &World) -> Part {
         }));
     } else if !has_failed(&steps) {
         let claims = instance.claims();
-        steps.extend(claims.flat_map(|claim| route(instance, claim, world)));
+        steps.extend(claims.flat_map(|claim| route_steps(instance, claim, world)));
         steps.extend(project::routes(instance, world));
     } else {
         steps.extend(exclusions(instance, world));
     }
-    steps.extend(silence::of_instance(instance, world));
-    steps.extend(balancing::of_instance(instance, world));
-    let mut part = part(title(instance), steps);
+    steps.extend(unresponsive_hosts::instance_steps(instance, world));
+    steps.extend(balancing::instance_steps(instance, world));
+    let mut part = build_part(display_name(instance), steps);
     // Otherwise an idle backup would hide that this host cannot reach the primary.
-    part.routed &= !balancing::stands_by(instance, world);
+    part.routed &= !balancing::is_standby_backup(instance, world);
     part
 }
 
 /// Reports whether a discovery source of this host lists the instance.
-fn sources(instance: &Instance, world: &World) -> Vec<Finding> {
+fn source_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
     if !instance.is_gone() {
         let sources = world.local.sources.iter();
         return sources
@@ -93,13 +93,13 @@ fn sources(instance: &Instance, world: &World) -> Vec<Finding> {
 /// Returns the `kubectl` command that lists the `objects` of a pod's service; `None` for a
 /// container. It searches all namespaces, as a record does not store one.
 fn kubectl_get(objects: &str, instance: &Instance) -> Option<String> {
-    let label = shell_word(&format!("ServiceName={}", instance.name));
+    let label = shell_quote(&format!("ServiceName={}", instance.name));
     instance
         .is_pod()
         .then(|| format!("kubectl get {objects} --all-namespaces --selector {label}"))
 }
 
-fn check(instance: &Instance, world: &World) -> Vec<Finding> {
+fn check_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
     let Some(check) = world.check(instance) else {
         if instance.is_gone() || world.is_own(instance) || world.host(&instance.hostname).is_none()
         {
@@ -107,7 +107,9 @@ fn check(instance: &Instance, world: &World) -> Vec<Finding> {
         }
         let what = format!("its health check runs on {}", instance.hostname);
         let elsewhere = Problem::warning("check", what);
-        return vec![Finding::from(world.explain_there(instance, elsewhere)).passed()];
+        return vec![
+            Finding::from(world.suggest_remote_explain(instance, elsewhere)).into_passed(),
+        ];
     };
     let result = last_result(instance, check);
     let state = result.state.max(Mark::Warning);
@@ -130,14 +132,17 @@ fn check(instance: &Instance, world: &World) -> Vec<Finding> {
 fn last_result(instance: &Instance, check: &CheckStatus) -> Finding {
     let name = format!("{} {}", check.kind, check.args);
     let failed = |what: String| Problem::failed("check", format!("{} {what}", name.trim_end()));
-    let watch = format!("sidecar watch --service {}", shell_word(&instance.name));
+    let watch = format!("sidecar watch --service {}", shell_quote(&instance.name));
     let Some(last) = &check.last else {
         let pending = failed("has no result yet".to_owned())
             .because("the instance is new, or its check is slow");
         return pending.run(watch).into();
     };
-    let (times, ago) = (in_a_row(check.in_a_row), span(last.ended.elapsed()));
-    let took = millis(last.took.as_secs_f64() * 1e3);
+    let (times, ago) = (
+        in_a_row(check.in_a_row),
+        format_duration(last.ended.elapsed()),
+    );
+    let took = format_millis(last.took.as_secs_f64() * 1e3);
     let evidence = match &*last.output {
         "" => last.summary.clone(),
         output => format!("{} ({output})", last.summary),
@@ -148,11 +153,11 @@ fn last_result(instance: &Instance, check: &CheckStatus) -> Finding {
         (Some(damped), ..) => failed("keeps changing its result".to_owned())
             .because(format!("{}; held back until {}", damped.rule, damped.until))
             .run(watch),
-        (None, true, Status::Alive) => return Finding::from(passed).passed(),
+        (None, true, Status::Alive) => return Finding::from(passed).into_passed(),
         (None, true, _) => passed
             .because(format!("it must pass {}", in_a_row(check.rise.into())))
             .run(watch),
-        (None, false, Status::Alive) => failure.demoted(),
+        (None, false, Status::Alive) => failure.into_warning(),
         (None, false, _) => failure,
     })
 }
@@ -165,8 +170,8 @@ fn in_a_row(times: u64) -> String {
 }
 
 /// Reports the record that the instance's host announces.
-fn record(instance: &Instance, world: &World) -> Finding {
-    let (id, hostname, status) = (&instance.id, &instance.hostname, instance.shown_status());
+fn record_step(instance: &Instance, world: &ExplainContext) -> Finding {
+    let (id, hostname, status) = (&instance.id, &instance.hostname, instance.display_status());
     let updated = age(&instance.updated, &world.overview.now);
     if instance.down {
         let down = Problem::failed("record", "it is down");
@@ -180,17 +185,19 @@ fn record(instance: &Instance, world: &World) -> Finding {
         false => format!("on {hostname}"),
     };
     let outcome = match instance.status {
-        InstanceStatus::Alive => return Finding::from(record).passed(),
+        InstanceStatus::Alive => return Finding::from(record).into_passed(),
         InstanceStatus::Draining => {
             if let Some(drain) = world.host_drain().filter(|_| is_own) {
                 return record.because(&drain.what).run(&drain.command).into();
             }
             let drained = record.because("it was drained by a command").fix(place);
             return drained
-                .run(format!("sidecar undrain {}", shell_word(id)))
+                .run(format!("sidecar undrain {}", shell_quote(id)))
                 .into();
         }
-        InstanceStatus::Tombstone => return removed(instance, record.fix(place), world).into(),
+        InstanceStatus::Tombstone => {
+            return add_tombstone_cause(instance, record.fix(place), world).into();
+        }
         InstanceStatus::Unhealthy => match world.failures.get(&(hostname.clone(), id.clone())) {
             Some(failure) => format!("fails: {failure}"),
             None => "fails".to_owned(),
@@ -201,19 +208,19 @@ fn record(instance: &Instance, world: &World) -> Finding {
         return record.because(format!("its check {outcome}")).into();
     }
     let record = record.because(format!("its check at {hostname} {outcome}"));
-    world.explain_there(instance, record).into()
+    world.suggest_remote_explain(instance, record).into()
 }
 
 /// Adds the reason for a tombstone.
-fn removed(instance: &Instance, record: Problem, world: &World) -> Problem {
+fn add_tombstone_cause(instance: &Instance, record: Problem, world: &ExplainContext) -> Problem {
     let cause = match world.host(&instance.hostname).map(|host| &host.state) {
         Some(HostState::Alive) => {
-            let start = format!("docker start {}", shell_word(&instance.id));
+            let start = format!("docker start {}", shell_quote(&instance.id));
             let record = match instance.project {
                 Some(_) => record.fix(format!(
                     "on {}, {}, and with this service placed on that host; or, if the container still exists",
                     instance.hostname,
-                    routes::REDEPLOY
+                    routes::REDEPLOY_REMEDY
                 )),
                 None => record,
             };
@@ -228,7 +235,7 @@ fn removed(instance: &Instance, record: Problem, world: &World) -> Problem {
     record.because(cause).fix("")
 }
 
-fn host(instance: &Instance, world: &World) -> Finding {
+fn host_step(instance: &Instance, world: &ExplainContext) -> Finding {
     let name = &instance.hostname;
     let examine = |problem: Problem| {
         problem
@@ -273,7 +280,7 @@ fn host(instance: &Instance, world: &World) -> Finding {
                 .because("its agent was stopped or cannot be reached, or an operator has forgotten or expelled the host"),
         ),
         _ => {
-            let forget = format!("sidecar members --forget {}", shell_word(name));
+            let forget = format!("sidecar members --forget {}", shell_quote(name));
             Problem::failed("host", what)
                 .because("its machine or agent has stopped, or it is unreachable")
                 .fix(format!("if it is gone for good, run `{forget}`; otherwise check that the machine is running, and on {name}"))
@@ -283,10 +290,10 @@ fn host(instance: &Instance, world: &World) -> Finding {
 }
 
 /// Reports whether the instance has a service port for clients, and the peers that cannot connect to it.
-fn ports(instance: &Instance, world: &World) -> Vec<Finding> {
-    let mut steps: Vec<Finding> = instance.claims().map(claim).collect();
+fn port_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
+    let mut steps: Vec<Finding> = instance.claims().map(claim_step).collect();
     let claims = instance.claims();
-    steps.extend(claims.filter_map(|claim| loopback::users([instance], claim.service_port)));
+    steps.extend(claims.filter_map(|claim| loopback::tunnel_step([instance], claim.service_port)));
     steps.extend(project::ports(instance));
     // Other hosts report the exclusion.
     if world.is_own(instance) && instance.lacks_tunnel() {
@@ -325,12 +332,12 @@ fn ports(instance: &Instance, world: &World) -> Vec<Finding> {
     for report in reports.filter(|report| report.id == instance.id) {
         let what = format!("{} cannot connect to {}", report.peer, report.endpoint);
         let plain = Problem::warning("ports", what).because(&report.reason);
-        steps.extend(world.fault("services", &instance.id, plain.run(DOCTOR)));
+        steps.extend(world.registered_or("services", &instance.id, plain.run(DOCTOR)));
     }
     steps
 }
 
-fn claim(claim: &Port) -> Finding {
+fn claim_step(claim: &Port) -> Finding {
     let (kind, service_port) = (&claim.kind, claim.service_port);
     let (ip, port) = (&claim.ip, claim.port);
     let private = claim.private.as_ref().map_or("", |_| ", a private port");
@@ -349,7 +356,7 @@ fn claim(claim: &Port) -> Finding {
 }
 
 /// Reports the ports that would not route to the instance even once its other failures are fixed.
-fn exclusions(instance: &Instance, world: &World) -> Vec<Finding> {
+fn exclusions(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
     let excluded = world.routes.excluded.iter();
     let own =
         excluded.filter(|other| other.hostname == instance.hostname && other.id == instance.id);
@@ -359,13 +366,13 @@ fn exclusions(instance: &Instance, world: &World) -> Vec<Finding> {
         let plain = Problem::warning("route", format!("{port} would not route to it"))
             .because(&exclusion.explanation)
             .run(format!("sidecar explain {port}"));
-        world.fault("route", &instance.id, plain)
+        world.registered_or("route", &instance.id, plain)
     });
     steps.collect()
 }
 
 /// Reports whether this host routes a service port to the instance.
-fn route(instance: &Instance, claim: &Port, world: &World) -> Vec<Finding> {
+fn route_steps(instance: &Instance, claim: &Port, world: &ExplainContext) -> Vec<Finding> {
     let port = claim.service_port;
     let routes = match claim.kind {
         Transport::Udp => &world.routes.udp_routes,
@@ -375,23 +382,27 @@ fn route(instance: &Instance, claim: &Port, world: &World) -> Vec<Finding> {
     let is_endpoint = |endpoint: &&Endpoint| is_instance(&endpoint.hostname, &endpoint.id);
     if let Some(route) = routes.iter().find(|route| route.service_port == port) {
         if let Some(endpoint) = route.endpoints.iter().find(is_endpoint) {
-            let (way, total, mode) = (way(endpoint), route.endpoints.len(), &route.mode);
-            let endpoints = counted(total, "endpoint");
+            let (way, total, mode) = (
+                describe_endpoint(endpoint),
+                route.endpoints.len(),
+                &route.mode,
+            );
+            let endpoints = pluralize(total, "endpoint");
             let what = format!("{port} routes to {way}, 1 of {endpoints}, mode {mode}");
             let mut steps = vec![Finding::ok("route", what)];
-            steps.extend(plane::serving(route, world));
-            steps.extend(plane::avoided(route, endpoint, world));
-            steps.extend(refusals::refused(route, world));
-            steps.extend(rivals(claim, world));
+            steps.extend(plane::data_plane_steps(route, world));
+            steps.extend(plane::avoided_endpoint_step(route, endpoint, world));
+            steps.extend(rejections::rejection_steps(route, world));
+            steps.extend(conflicting_claims(claim, world));
             return steps;
         }
-        if let Some(standby) = balancing::standby(route, instance) {
+        if let Some(standby) = balancing::standby_step(route, instance) {
             return vec![standby];
         }
         if route.reserve.iter().any(|endpoint| is_endpoint(&endpoint)) {
             let what = format!("{port} routes to nearer instances; this one is in reserve");
             let mut steps = vec![Finding::ok("route", what)];
-            steps.extend(refusals::refused(route, world));
+            steps.extend(rejections::rejection_steps(route, world));
             return steps;
         }
     }
@@ -401,9 +412,9 @@ fn route(instance: &Instance, claim: &Port, world: &World) -> Vec<Finding> {
         exclusion.service_port == port && is_instance(&exclusion.hostname, &exclusion.id)
     }) {
         let plain = unrouted.because(&exclusion.explanation);
-        return world.fault("route", &instance.id, plain);
+        return world.registered_or("route", &instance.id, plain);
     }
-    vec![Finding::from(match world.starting() {
+    vec![Finding::from(match world.startup_reason() {
         Some(cause) => unrouted.because(cause).run(DOCTOR),
         None => {
             unrouted.because("the instance has just changed, and the agent has not routed it yet")

@@ -5,7 +5,7 @@ use problem::{Finding, Mark};
 use crate::schema::{GuestPort, GuestStatus, PortState};
 
 /// Reports the local ports that route to a port of a service.
-pub(super) fn serving(
+pub(super) fn local_port_steps(
     guest: &GuestStatus,
     service: &str,
     number: u16,
@@ -35,15 +35,15 @@ pub(super) fn serving(
                 let local = local.unwrap_or_default();
                 Finding::ok(
                     "guest",
-                    format!("{}:{local} routes to {port}", guest::Serving::BIND),
+                    format!("{}:{local} routes to {port}", guest::GuestPublisher::BIND),
                 )
             }
         });
-    one_is_enough(steps.collect())
+    downgrade_if_any_served(steps.collect())
 }
 
 /// Downgrades failed steps to warnings if at least one port is served.
-pub(super) fn one_is_enough(mut steps: Vec<Finding>) -> Vec<Finding> {
+pub(super) fn downgrade_if_any_served(mut steps: Vec<Finding>) -> Vec<Finding> {
     if steps.iter().any(|step| step.state != Mark::Failed) {
         for step in &mut steps {
             step.state = step.state.min(Mark::Warning);

@@ -8,7 +8,7 @@ use crate::schema::{Instance, Port, PrivateAccess};
 
 /// If one of `instances` serves `service_port` on a loopback address, explains how other hosts
 /// reach it.
-pub(super) fn users<'a>(
+pub(super) fn tunnel_step<'a>(
     instances: impl IntoIterator<Item = &'a Instance>,
     service_port: u16,
 ) -> Option<Finding> {
@@ -24,5 +24,5 @@ pub(super) fn users<'a>(
     let rule = Problem::warning("loopback", what).because(
         "each host prefers its own instance while that is healthy, unless Locality or Sticky says otherwise",
     );
-    Some(Finding::from(rule).passed())
+    Some(Finding::from(rule).into_passed())
 }

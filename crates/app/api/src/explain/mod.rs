@@ -1,33 +1,33 @@
 //! Explains why a service is or is not routed on a host, in steps from the container to the client:
 //! source, check, record, host, ports, route, data plane. No I/O: the agent and `sidecar explain`
-//! pass the same [`World`].
+//! pass the same [`ExplainContext`].
 //!
 //! Records, routes and listeners decide whether a step has failed. The text of a failure comes from
 //! the agent's problem registry; if that has no entry, a generic cause is shown.
 
 mod balancing;
+mod context;
 mod instance;
 mod local_ports;
 mod loopback;
 mod plane;
 mod port;
 mod project;
-mod refusals;
-mod silence;
+mod rejections;
 #[cfg(test)]
 mod tests;
 mod unknown;
-mod world;
+mod unresponsive_hosts;
 
 use std::collections::BTreeSet;
 
 use problem::{Finding, Mark, Problem};
-use routes::MODE_PART;
-use sys::text::counted;
+use routes::MODE_COMPONENT;
+use sys::text::pluralize;
 
 pub use self::{
-    refusals::refused_clients,
-    world::{Engine, World},
+    context::{Engine, ExplainContext},
+    rejections::rejected_clients_warning,
 };
 use crate::schema::{Explanation, Part};
 
@@ -39,7 +39,7 @@ const LISTED_MAX: usize = 16;
 const DOCTOR: &str = "sidecar doctor";
 
 /// Explains the instances or the port that the subject selects.
-pub fn explain(subject: &str, world: &World) -> Explanation {
+pub fn explain(subject: &str, world: &ExplainContext) -> Explanation {
     let selected = world.select(subject);
     let mut parts = match (selected.as_slice(), port_of(subject)) {
         ([], Some(port)) => vec![port::explain(port, world)],
@@ -51,20 +51,20 @@ pub fn explain(subject: &str, world: &World) -> Explanation {
                 .collect()
         }
     };
-    if let Some(stale) = world.overview.status.staleness() {
+    if let Some(stale) = world.overview.status.staleness_warning() {
         parts[0].steps.insert(0, stale.into());
     }
     if let Some(first) = selected.first() {
-        let modes = world.problems((MODE_PART, &first.name), MODE_PART, Mark::Warning);
+        let modes = world.problems((MODE_COMPONENT, &first.name), MODE_COMPONENT, Mark::Warning);
         parts[0].steps.extend(modes);
     }
     if let more @ 1.. = selected.len().saturating_sub(INSTANCES_MAX) {
-        let what = format!("this explanation omits {}", counted(more, "instance"));
+        let what = format!("this explanation omits {}", pluralize(more, "instance"));
         let omitted = Problem::warning("more", what)
             .fix("specify one by its ID; to list the IDs")
             .run(format!(
                 "sidecar services {}",
-                problem::shell_word(&selected[0].name)
+                problem::shell_quote(&selected[0].name)
             ));
         parts.push(Part {
             title: format!("{more} more"),
@@ -88,7 +88,7 @@ fn port_of(subject: &str) -> Option<u16> {
 
 /// Builds one part of an explanation, which counts as routed if none of its steps has failed. A
 /// problem that concerns several steps is shown once.
-fn part(title: String, mut steps: Vec<Finding>) -> Part {
+fn build_part(title: String, mut steps: Vec<Finding>) -> Part {
     let routed = !has_failed(&steps);
     let mut seen = BTreeSet::new();
     steps.retain(|step| seen.insert((step.what.clone(), step.cause.clone())));

@@ -3,31 +3,31 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use drivers::kernel::KernelState;
-use problem::{Finding, Mark, Problem, shell_word};
+use problem::{Finding, Mark, Problem, shell_quote};
 use routes::{Intake, PrivatePort};
-use sys::text::counted;
+use sys::text::pluralize;
 
-use super::{DOCTOR, LISTED_MAX, World, local_ports};
+use super::{DOCTOR, ExplainContext, LISTED_MAX, local_ports};
 use crate::schema::{Endpoint, Mode, PlaneKind, ProxyPort, Route};
 
 /// Reports whether the data plane of this host serves a route.
-pub(super) fn serving(route: &Route, world: &World) -> Vec<Finding> {
+pub(super) fn data_plane_steps(route: &Route, world: &ExplainContext) -> Vec<Finding> {
     let (plane, port) = (&world.overview.proxy.plane, route.service_port);
     if let Some(guest) = &world.overview.guest {
-        return local_ports::serving(guest, &route.service, port, route.mode == Mode::Udp);
+        return local_ports::local_port_steps(guest, &route.service, port, route.mode == Mode::Udp);
     }
     let ip = world.overview.proxy.bind_ip;
     let at = SocketAddr::new(ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), port);
     // The built-in proxy serves UDP, private routes, and the ports that another data plane leaves to it.
-    let other =
-        other_trouble(plane, world).filter(|_| route.mode != Mode::Udp && !needs_builtin(route));
+    let other = external_plane_error(plane, world)
+        .filter(|_| route.mode != Mode::Udp && !needs_builtin(route));
     let mut steps = match (listener(route, world), other) {
         _ if *plane == PlaneKind::None => {
             let absent = Problem::warning("proxy", "this host has no data plane")
                 .because("SIDECAR_PROXY is none, so only other hosts and proxies serve the port")
                 .fix("to serve it on this host, restart the agent with");
             let mut steps = vec![absent.run("SIDECAR_PROXY=builtin").into()];
-            steps.extend(unpublished(route, world));
+            steps.extend(unpublished_port_steps(route, world));
             steps
         }
         (Some(listener), _) if listener.listening => {
@@ -51,18 +51,18 @@ pub(super) fn serving(route: &Route, world: &World) -> Vec<Finding> {
             let plain = Problem::failed("proxy", what).because(
                 cause.unwrap_or("the port is not open yet, so try again in a few seconds"),
             );
-            world.fault("services", &port.to_string(), plain.run(DOCTOR))
+            world.registered_or("services", &port.to_string(), plain.run(DOCTOR))
         }
         (None, Some(None)) => vec![Finding::ok("proxy", format!("{plane} serves {at}"))],
         (None, Some(Some(trouble))) => {
             let plain = Problem::failed("proxy", format!("{plane} does not serve {at} correctly"));
-            world.fault(plane.as_str(), "", plain.because(trouble).run(DOCTOR))
+            world.registered_or(plane.as_str(), "", plain.because(trouble).run(DOCTOR))
         }
         (None, None) => {
             let plain = Problem::failed("proxy", format!("no data plane listens on {at}"))
                 .because("the data plane has not applied the route yet")
                 .fix("try again in a few seconds; if the problem remains");
-            world.fault("proxy", "", plain.run(DOCTOR))
+            world.registered_or("proxy", "", plain.run(DOCTOR))
         }
     };
     if matches!(route.mode, Mode::Tcp | Mode::Udp) && !needs_builtin(route) {
@@ -73,7 +73,7 @@ pub(super) fn serving(route: &Route, world: &World) -> Vec<Finding> {
 
 /// Reports the private ports that `sidecar haproxy-api` cannot reach. The agent does not know
 /// whether that process serves this host.
-fn unpublished(route: &Route, world: &World) -> Vec<Finding> {
+fn unpublished_port_steps(route: &Route, world: &ExplainContext) -> Vec<Finding> {
     let instances = world.instances.iter();
     let serving =
         instances.filter(|instance| instance.name == route.service && instance.is_alive());
@@ -85,7 +85,9 @@ fn unpublished(route: &Route, world: &World) -> Vec<Finding> {
         let (service, hostname) = (&instance.name, &instance.hostname);
         let what = format!("`sidecar haproxy-api` does not serve {service} at {hostname}");
         let problem = Problem::warning("proxy", what);
-        PrivatePort::at(&port.ip, port.port).explain(problem).into()
+        PrivatePort::classify(&port.ip, port.port)
+            .explain(problem)
+            .into()
     });
     problems.collect()
 }
@@ -96,7 +98,10 @@ fn needs_builtin(route: &Route) -> bool {
 
 /// Returns the error, if any, of a data plane other than the built-in proxy. The outer option is
 /// `None` if that data plane serves nothing.
-fn other_trouble<'a>(plane: &PlaneKind, world: &'a World) -> Option<Option<&'a str>> {
+fn external_plane_error<'a>(
+    plane: &PlaneKind,
+    world: &'a ExplainContext,
+) -> Option<Option<&'a str>> {
     let local = &world.local;
     match (plane, &local.haproxy, &local.kernel, &local.envoy) {
         (PlaneKind::Haproxy, Some(haproxy), ..) => Some(haproxy.trouble.as_deref()),
@@ -111,7 +116,7 @@ fn other_trouble<'a>(plane: &PlaneKind, world: &'a World) -> Option<Option<&'a s
     }
 }
 
-fn listener<'a>(route: &Route, world: &'a World) -> Option<&'a ProxyPort> {
+fn listener<'a>(route: &Route, world: &'a ExplainContext) -> Option<&'a ProxyPort> {
     let ports = match route.mode {
         Mode::Udp => &world.proxy.udp_ports,
         _ => &world.proxy.ports,
@@ -124,7 +129,7 @@ fn listener<'a>(route: &Route, world: &'a World) -> Option<&'a ProxyPort> {
 }
 
 /// Reports an error of the kernel data plane as a warning, since the port still works.
-fn kernel_fault(world: &World) -> Vec<Finding> {
+fn kernel_fault(world: &ExplainContext) -> Vec<Finding> {
     let kernel = world.local.kernel.as_ref();
     let Some(trouble) = kernel.and_then(|kernel| kernel.trouble.as_ref()) else {
         return world.problems(("kernel", ""), "kernel", Mark::Warning);
@@ -133,12 +138,12 @@ fn kernel_fault(world: &World) -> Vec<Finding> {
         "kernel",
         "kernel (BPF) load balancing is unavailable; using the built-in proxy",
     );
-    world.fault("kernel", "", plain.because(trouble).run(DOCTOR))
+    world.registered_or("kernel", "", plain.because(trouble).run(DOCTOR))
 }
 
 /// Reports the connections that the kernel routes to each endpoint, and a HAProxy that fails beside the built-in proxy,
 /// possibly because its template opens the same port.
-pub(super) fn details(route: &Route, world: &World) -> Vec<Finding> {
+pub(super) fn details(route: &Route, world: &ExplainContext) -> Vec<Finding> {
     let port = route.service_port;
     let mut steps = Vec::new();
     let kernel = world.local.kernel.as_ref();
@@ -158,7 +163,9 @@ pub(super) fn details(route: &Route, world: &World) -> Vec<Finding> {
         steps.push(Finding::ok("kernel", what));
     }
     let relayed = listener(route, world).filter(|_| !needs_builtin(route));
-    if let (Some(Some(trouble)), Some(_)) = (other_trouble(&PlaneKind::Haproxy, world), relayed) {
+    if let (Some(Some(trouble)), Some(_)) =
+        (external_plane_error(&PlaneKind::Haproxy, world), relayed)
+    {
         let what = format!("HAProxy failed, possibly because the built-in proxy uses port {port}");
         let conflict = Problem::warning("haproxy", what).because(trouble);
         let remedy = format!("if your HAProxy template binds port {port}, remove that bind line");
@@ -168,16 +175,23 @@ pub(super) fn details(route: &Route, world: &World) -> Vec<Finding> {
 }
 
 /// Reports an endpoint that the built-in proxy uses only as a last resort, because connections to it failed.
-pub(super) fn avoided(route: &Route, routed: &Endpoint, world: &World) -> Option<Finding> {
+pub(super) fn avoided_endpoint_step(
+    route: &Route,
+    routed: &Endpoint,
+    world: &ExplainContext,
+) -> Option<Finding> {
     let listener = listener(route, world).filter(|_| route.mode != Mode::Udp)?;
     let Endpoint { address, via, .. } = routed;
     let endpoint = listener.endpoints.iter().find(|endpoint| {
         endpoint.address == *address && endpoint.via == *via && endpoint.avoided
     })?;
     let (host, port) = via.as_ref().unwrap_or(address).rsplit_once(':')?;
-    let [host, port] = [host.trim_matches(['[', ']']), port].map(shell_word);
-    let what = format!("{} is used only as a last resort", way(routed));
-    let connections = counted(endpoint.connect_failures, "connection");
+    let [host, port] = [host.trim_matches(['[', ']']), port].map(shell_quote);
+    let what = format!(
+        "{} is used only as a last resort",
+        describe_endpoint(routed)
+    );
+    let connections = pluralize(endpoint.connect_failures, "connection");
     let cause = format!("{connections} to it failed");
     let avoided = Problem::warning("proxy", what)
         .because(cause)
@@ -186,7 +200,7 @@ pub(super) fn avoided(route: &Route, routed: &Endpoint, world: &World) -> Option
 }
 
 /// Formats an endpoint's address, and its tunnel if it has one.
-pub(super) fn way(Endpoint { address, via, .. }: &Endpoint) -> String {
+pub(super) fn describe_endpoint(Endpoint { address, via, .. }: &Endpoint) -> String {
     match via {
         Some(via) => format!("{address} through a tunnel to {via}"),
         None => address.clone(),

@@ -1,16 +1,16 @@
 //! Explanation of a service port: its claims and its route.
 
-use problem::{Finding, Mark, Problem, shell_word};
-use sys::text::some_of;
+use problem::{Finding, Mark, Problem, shell_quote};
+use sys::text::format_list;
 
 use super::{
-    LISTED_MAX, World, balancing, loopback, part,
-    plane::{self, way},
-    refusals, silence,
+    ExplainContext, LISTED_MAX, balancing, build_part, loopback,
+    plane::{self, describe_endpoint},
+    rejections, unresponsive_hosts,
 };
 use crate::schema::{Endpoint, Exclusion, Instance, Part, Port, Route, RouteObstacle, Transport};
 
-pub(super) fn explain(port: u16, world: &World) -> Part {
+pub(super) fn explain(port: u16, world: &ExplainContext) -> Part {
     let mut routes = world.routes.routes.iter().chain(&world.routes.udp_routes);
     let route = routes.find(|route| route.service_port == port);
     let mut steps = route
@@ -21,7 +21,7 @@ pub(super) fn explain(port: u16, world: &World) -> Part {
         .filter(|exclusion| exclusion.service_port == port)
         .collect();
     let listed = excluded.iter().take(LISTED_MAX);
-    steps.extend(listed.flat_map(|exclusion| left_out(exclusion, world)));
+    steps.extend(listed.flat_map(|exclusion| exclusion_steps(exclusion, world)));
     let claims = world.instances.iter().filter(|instance| {
         instance.claims().any(|claim| claim.service_port == port)
             && !instance.is_alive()
@@ -29,26 +29,33 @@ pub(super) fn explain(port: u16, world: &World) -> Part {
     });
     let claims: Vec<&Instance> = claims.take(LISTED_MAX).collect();
     for instance in &claims {
-        let what = format!("{} is {}", title(instance), instance.shown_status());
-        let claim = Problem::warning("claim", what).run(details(&instance.id));
+        let what = format!(
+            "{} is {}",
+            display_name(instance),
+            instance.display_status()
+        );
+        let claim = Problem::warning("claim", what).run(explain_command(&instance.id));
         steps.push(claim.into());
     }
     if let Some(route) = route {
         let instances = world.instances.iter();
         let of_owner = instances.filter(|instance| instance.name == route.service);
-        steps.extend(loopback::users(of_owner, port));
-        steps.extend(silence::of_route(route));
-        steps.extend(balancing::effects(route, world));
-        steps.extend(plane::serving(route, world));
+        steps.extend(loopback::tunnel_step(of_owner, port));
+        steps.extend(unresponsive_hosts::route_steps(route));
+        steps.extend(balancing::route_steps(route, world));
+        steps.extend(plane::data_plane_steps(route, world));
         steps.extend(plane::details(route, world));
-        steps.extend(refusals::refused(route, world));
-        return part(format!("service port {port} of {}", route.service), steps);
+        steps.extend(rejections::rejection_steps(route, world));
+        return build_part(format!("service port {port} of {}", route.service), steps);
     }
     let is_left_out = |instance: &&Instance| {
         instance.is_gone() || excluded.iter().any(|other| other.id == instance.id)
     };
     let no_route = Problem::failed("route", format!("{port} has no route"));
-    let no_route = match world.starting().filter(|_| world.routes.routes.is_empty()) {
+    let no_route = match world
+        .startup_reason()
+        .filter(|_| world.routes.routes.is_empty())
+    {
         Some(cause) => no_route.because(cause),
         None if excluded.iter().any(|exclusion| exclusion.needs_tunnel()) => {
             no_route.because("this host has no tunnel to its instances")
@@ -64,7 +71,7 @@ pub(super) fn explain(port: u16, world: &World) -> Part {
         }
         None => {
             steps.extend(real_port(port, world));
-            steps.extend(world.remarks(&[&port.to_string()]));
+            steps.extend(world.diagnostics(&[&port.to_string()]));
             let claim = match world.has_pods() {
                 true => "create a Service of type NodePort with the label ServiceName and port ",
                 false => "start a container with the label ServicePort_<its port>=",
@@ -76,12 +83,12 @@ pub(super) fn explain(port: u16, world: &World) -> Part {
         }
     };
     steps.push(no_route.into());
-    part(format!("service port {port}"), steps)
+    build_part(format!("service port {port}"), steps)
 }
 
 /// Reports the instances of other services that are excluded because they claim the same service
 /// port.
-pub(super) fn rivals(claim: &Port, world: &World) -> Vec<Finding> {
+pub(super) fn conflicting_claims(claim: &Port, world: &ExplainContext) -> Vec<Finding> {
     let excluded = world.routes.excluded.iter();
     let rivals = excluded.filter(|other| {
         other.reason == RouteObstacle::PortOwned
@@ -89,51 +96,53 @@ pub(super) fn rivals(claim: &Port, world: &World) -> Vec<Finding> {
             && (other.protocol == Transport::Udp) == (claim.kind == Transport::Udp)
     });
     let listed = rivals.take(LISTED_MAX);
-    listed.flat_map(|rival| left_out(rival, world)).collect()
+    listed
+        .flat_map(|rival| exclusion_steps(rival, world))
+        .collect()
 }
 
-fn left_out(exclusion: &Exclusion, world: &World) -> Vec<Finding> {
+fn exclusion_steps(exclusion: &Exclusion, world: &ExplainContext) -> Vec<Finding> {
     let (service, id, hostname) = (&exclusion.service, &exclusion.id, &exclusion.hostname);
     let what = format!("{service} {id} at {hostname} is excluded");
     let plain = Problem::warning("excluded", what).because(&exclusion.explanation);
-    world.fault("route", id, plain.run(details(id)))
+    world.registered_or("route", id, plain.run(explain_command(id)))
 }
 
-fn details(id: &str) -> String {
-    format!("sidecar explain {}", shell_word(id))
+fn explain_command(id: &str) -> String {
+    format!("sidecar explain {}", shell_quote(id))
 }
 
 /// Returns an instance's display name: service, ID and host.
-pub(super) fn title(instance: &Instance) -> String {
+pub(super) fn display_name(instance: &Instance) -> String {
     format!("{} {} at {}", instance.name, instance.id, instance.hostname)
 }
 
 /// Reports the endpoints of a route, and which of them the clients of this host use.
-fn endpoints(route: &Route, world: &World) -> Vec<Finding> {
+fn endpoints(route: &Route, world: &ExplainContext) -> Vec<Finding> {
     let (port, service, mode) = (route.service_port, &route.service, &route.mode);
     let (endpoints, reserve) = (&route.endpoints, &route.reserve);
     let name = |endpoint: &Endpoint| {
         let Endpoint { id, hostname, .. } = endpoint;
-        format!("{} ({id} at {hostname})", way(endpoint))
+        format!("{} ({id} at {hostname})", describe_endpoint(endpoint))
     };
-    let list = some_of(endpoints.iter().map(name));
+    let list = format_list(endpoints.iter().map(name));
     let what = format!("{port} routes to {service} in mode {mode}: {list}");
     let mut steps = vec![Finding::ok("route", what)];
     let all = || endpoints.iter().chain(reserve);
     let has_endpoint = |peer: &str| all().any(|endpoint| endpoint.hostname == peer);
-    steps.extend(world.broken_paths(Mark::Warning, has_endpoint));
+    steps.extend(world.unreachable_peer_steps(Mark::Warning, has_endpoint));
     if steps.len() == 1 && !reserve.is_empty() {
         let (used, all) = (endpoints.len(), endpoints.len() + reserve.len());
         let what = format!("clients of this host use the nearest {used} of {all} instances");
         let locality = Problem::warning("locality", what)
             .because("the others are used only if none of these responds");
-        steps.push(Finding::from(locality).passed());
+        steps.push(Finding::from(locality).into_passed());
     }
     steps
 }
 
 /// Reports an instance that listens on this port, in case the user mistook it for the service port.
-fn real_port(port: u16, world: &World) -> Option<Finding> {
+fn real_port(port: u16, world: &ExplainContext) -> Option<Finding> {
     let listens = |instance: &&Instance| instance.ports.iter().any(|real| real.port == port);
     let mut listening = world.instances.iter().filter(listens);
     let instance = listening.find(|instance| !instance.is_gone())?;
@@ -142,6 +151,6 @@ fn real_port(port: u16, world: &World) -> Option<Finding> {
         [] => "it has no service port".to_owned(),
         ports => format!("its service port is {}", ports.join(", ")),
     };
-    let what = format!("{port} is the real port of {}", title(instance));
+    let what = format!("{port} is the real port of {}", display_name(instance));
     Some(Problem::warning("port", what).because(cause).into())
 }

@@ -2,10 +2,13 @@
 //! from this host's stand-in.
 
 use problem::{Finding, Mark, Problem};
-use routes::{DATA_PART, REDEPLOY, restore_advice};
-use sys::text::{at_most, counted, to_millis};
+use routes::{DATA_COMPONENT, REDEPLOY_REMEDY, restore_advice};
+use sys::text::{format_list_up_to, format_timestamp_millis, pluralize};
 
-use super::{DOCTOR, LISTED_MAX, World, balancing, local_ports, plane::way, refusals};
+use super::{
+    DOCTOR, ExplainContext, LISTED_MAX, balancing, local_ports, plane::describe_endpoint,
+    rejections,
+};
 use crate::{
     durations::age,
     schema::{Endpoint, Instance, InstanceStatus, Mode, Port, Route, RouteObstacle, Transport},
@@ -24,7 +27,7 @@ pub(super) fn ports(instance: &Instance) -> Vec<Finding> {
             format!(
                 "project {} calls it at {}",
                 project.name,
-                at_most(addresses, LISTED_MAX)
+                format_list_up_to(addresses, LISTED_MAX)
             )
         }
     };
@@ -33,13 +36,17 @@ pub(super) fn ports(instance: &Instance) -> Vec<Finding> {
 
 /// Reports a service's home, and data that is split across hosts. Split data is a failure if `host`
 /// runs a second copy, which gets no traffic.
-pub(super) fn data(service: &str, host: Option<&str>, world: &World) -> Vec<Finding> {
+pub(super) fn home_steps(
+    service: &str,
+    host: Option<&str>,
+    world: &ExplainContext,
+) -> Vec<Finding> {
     let mut steps = Vec::new();
-    if let Some(home) = world.homes.of(service) {
+    if let Some(home) = world.homes.for_service(service) {
         let what = format!(
             "its home is {} since {} ({} ago): {}",
             home.host,
-            to_millis(&home.since),
+            format_timestamp_millis(&home.since),
             age(&home.since, &world.overview.now),
             home.reason.explanation()
         );
@@ -53,14 +60,14 @@ pub(super) fn data(service: &str, host: Option<&str>, world: &World) -> Vec<Find
             (true, true) => Finding::ok("home", what),
             (true, false) => fault
                 .because("the service is not running on that host")
-                .fix(format!("on {}, {REDEPLOY}", home.host))
+                .fix(format!("on {}, {REDEPLOY_REMEDY}", home.host))
                 .into(),
             (false, _) => fault
                 .because("the agent of that host has stopped or left")
                 .fix(restore_advice(service))
                 .into(),
         });
-        steps.extend(world.problems((DATA_PART, ""), "data", Mark::Warning));
+        steps.extend(world.problems((DATA_COMPONENT, ""), "data", Mark::Warning));
     }
     let mut excluded = world.routes.excluded.iter();
     let is_second_copy = excluded.any(|exclusion| {
@@ -73,13 +80,13 @@ pub(super) fn data(service: &str, host: Option<&str>, world: &World) -> Vec<Find
     } else {
         Mark::Warning
     };
-    steps.extend(world.problems((DATA_PART, service), "data", state));
+    steps.extend(world.problems((DATA_COMPONENT, service), "data", state));
     steps.extend(world.problems(("compose", service), "data", Mark::Warning));
     steps
 }
 
 /// Whether a named port routes to an instance whose check does not pass.
-pub(super) fn serves_as_fallback(instance: &Instance, world: &World) -> bool {
+pub(super) fn serves_as_fallback(instance: &Instance, world: &ExplainContext) -> bool {
     let routes = world.routes.named_routes.iter();
     let mut endpoints = routes.flat_map(|route| route.endpoints.iter().chain(&route.reserve));
     matches!(
@@ -90,7 +97,7 @@ pub(super) fn serves_as_fallback(instance: &Instance, world: &World) -> bool {
 }
 
 /// Reports whether this host routes the named ports to an instance.
-pub(super) fn routes(instance: &Instance, world: &World) -> Vec<Finding> {
+pub(super) fn routes(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
     let ports = instance.named_ports().take(LISTED_MAX);
     let mut steps = Vec::from_iter(ports.flat_map(|port| route(instance, port, world)));
     if steps.is_empty() {
@@ -100,14 +107,16 @@ pub(super) fn routes(instance: &Instance, world: &World) -> Vec<Finding> {
     if let (Some(guest), None) = (&world.overview.guest, stand_in) {
         let ports = instance.named_ports().take(LISTED_MAX);
         let served = |port: &Port| {
-            local_ports::serving(
+            local_ports::local_port_steps(
                 guest,
                 &instance.name,
                 port.port,
                 port.kind == Transport::Udp,
             )
         };
-        steps.extend(local_ports::one_is_enough(ports.flat_map(served).collect()));
+        steps.extend(local_ports::downgrade_if_any_served(
+            ports.flat_map(served).collect(),
+        ));
         return steps;
     }
     steps.extend(world.problems(("compose", ""), "stand-in", Mark::Failed));
@@ -116,7 +125,7 @@ pub(super) fn routes(instance: &Instance, world: &World) -> Vec<Finding> {
             "stand-in",
             format!(
                 "the proxy serves {} of its stand-in",
-                counted(ports.len(), "port")
+                pluralize(ports.len(), "port")
             ),
         ),
         None => {
@@ -125,15 +134,15 @@ pub(super) fn routes(instance: &Instance, world: &World) -> Vec<Finding> {
                 "this host has no active stand-in (forwarding container) for the service",
             )
             .fix(format!(
-                "no action is needed unless containers on this host use the service; if they do, {REDEPLOY}"
+                "no action is needed unless containers on this host use the service; if they do, {REDEPLOY_REMEDY}"
             ));
-            Finding::from(absent).passed()
+            Finding::from(absent).into_passed()
         }
     });
     steps
 }
 
-fn route(instance: &Instance, port: &Port, world: &World) -> Vec<Finding> {
+fn route(instance: &Instance, port: &Port, world: &ExplainContext) -> Vec<Finding> {
     let address = address(instance, port);
     let is_instance = |hostname: &str, id: &str| hostname == instance.hostname && id == instance.id;
     let is_endpoint = |endpoint: &&Endpoint| is_instance(&endpoint.hostname, &endpoint.id);
@@ -144,17 +153,17 @@ fn route(instance: &Instance, port: &Port, world: &World) -> Vec<Finding> {
     });
     if let Some(route) = route {
         if let Some(endpoint) = route.endpoints.iter().find(is_endpoint) {
-            let endpoints = counted(route.endpoints.len(), "endpoint");
+            let endpoints = pluralize(route.endpoints.len(), "endpoint");
             let what = format!(
                 "{address} routes to {}, 1 of {endpoints}, mode {}",
-                way(endpoint),
+                describe_endpoint(endpoint),
                 route.mode
             );
             let mut steps = vec![Finding::ok("route", what)];
-            steps.extend(wrong_mode(route, world));
+            steps.extend(wrong_mode_step(route, world));
             return steps;
         }
-        if let Some(standby) = balancing::standby(route, instance) {
+        if let Some(standby) = balancing::standby_step(route, instance) {
             return vec![standby];
         }
         if route.reserve.iter().any(|endpoint| is_endpoint(&endpoint)) {
@@ -163,17 +172,17 @@ fn route(instance: &Instance, port: &Port, world: &World) -> Vec<Finding> {
         }
     }
     let unrouted = Problem::failed("route", format!("{address} does not route to it"));
-    let unrouted = unrouted.because(world.starting().unwrap_or_default());
-    world.fault("route", &instance.id, unrouted.run(DOCTOR))
+    let unrouted = unrouted.because(world.startup_reason().unwrap_or_default());
+    world.registered_or("route", &instance.id, unrouted.run(DOCTOR))
 }
 
 /// Warns if the clients of this host's stand-in do not seem to speak HTTP.
-fn wrong_mode(route: &Route, world: &World) -> Option<Finding> {
+fn wrong_mode_step(route: &Route, world: &ExplainContext) -> Option<Finding> {
     let mut ports = world.proxy.stand_ins.get(&route.service)?.iter();
     let port =
         ports.find(|port| port.service_port == route.service_port && port.mode == route.mode)?;
     let fix = "deploy it without `http: true` or --http";
-    refusals::wrong_mode(route, port, fix).map(Finding::from)
+    rejections::wrong_mode_warning(route, port, fix).map(Finding::from)
 }
 
 /// Formats a named port as `db:5432` or `dns:53/udp`.

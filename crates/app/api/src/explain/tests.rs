@@ -27,8 +27,8 @@ fn read<T: serde::de::DeserializeOwned>(value: Value) -> T {
     serde_json::from_value(value).unwrap()
 }
 
-fn world() -> World {
-    World {
+fn world() -> ExplainContext {
+    ExplainContext {
         overview: read(json!({
             "hostname": "web-01", "now": "2026-02-03T12:00:00Z", "ready": true,
             "proxy": { "plane": "builtin", "bind_ip": "192.168.168.168" },
@@ -80,7 +80,7 @@ fn world() -> World {
             }],
         })),
         api_port: 7777,
-        ..World::default()
+        ..ExplainContext::default()
     }
 }
 
@@ -97,7 +97,7 @@ fn line(step: &Finding) -> String {
 }
 
 /// Returns the explanation as the command prints it. It is routed if one of its parts is.
-fn explained(subject: &str, world: &World) -> String {
+fn explained(subject: &str, world: &ExplainContext) -> String {
     let (explanation, mut lines) = (explain(subject, world), Vec::new());
     for part in &explanation.parts {
         let verdict = if part.routed { "routed" } else { "not routed" };
@@ -119,9 +119,9 @@ fn short_name_finds_the_service_of_one_project_or_lists_the_candidates() {
         ..instance(project, &format!("{project}/db"), "web-01", status, 0)
     };
     for (blog, service) in [("Tombstone", Some("shop/db")), ("Alive", None)] {
-        let world = World {
+        let world = ExplainContext {
             instances: vec![of("blog", blog), of("shop", "Alive")],
-            ..World::default()
+            ..ExplainContext::default()
         };
         let explanation = explain("db", &world);
         assert_eq!(explanation.service.as_deref(), service);
@@ -197,7 +197,7 @@ fn builtin_proxy_serves_tunneled_endpoint_beside_haproxy() {
 .assert_eq(&explained("10080", &world));
 
     // Another host has an instance at the same address.
-    let has = |world: &World, text| explained("aaaa1111", world).contains(text);
+    let has = |world: &ExplainContext, text| explained("aaaa1111", world).contains(text);
     world.proxy.ports[0].endpoints[0].avoided = true;
     assert!(!has(&world, "last resort"));
     world.proxy.ports[0].endpoints[0].via = Some("10.0.0.2:7946".into());

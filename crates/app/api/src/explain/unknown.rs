@@ -3,23 +3,23 @@
 
 use std::collections::BTreeSet;
 
-use catalog::Scope;
+use catalog::GuestScope;
 use discovery::docker::ContainerDiagnosis;
-use problem::{Finding, Mark, Problem, shell_word};
-use sys::text::{at_most, suggest::similar};
+use problem::{Finding, Mark, Problem, shell_quote};
+use sys::text::{format_list_up_to, suggest::similar};
 
-use super::{DOCTOR, LISTED_MAX, World, as_step, part, project};
+use super::{DOCTOR, ExplainContext, LISTED_MAX, as_step, build_part, project};
 use crate::schema::Part;
 
-pub(super) fn explain(subject: &str, world: &World) -> Part {
+pub(super) fn explain(subject: &str, world: &ExplainContext) -> Part {
     if let Some(ambiguous) = candidates(subject, world) {
-        return part(format!("{subject:?}"), vec![ambiguous.into()]);
+        return build_part(format!("{subject:?}"), vec![ambiguous.into()]);
     }
     let is_meant = |candidate: &&ContainerDiagnosis| {
         [&*candidate.name, &candidate.service, &candidate.id].contains(&subject)
     };
     let containers = world.containers.iter().filter(is_meant).take(LISTED_MAX);
-    let mut steps = world.remarks(&[subject]);
+    let mut steps = world.diagnostics(&[subject]);
     // List the reasons for a missing container first. For a container that should be announced, the
     // discovery diagnostics are more informative, so they precede it.
     let (absent, present): (Vec<_>, Vec<_>) = containers
@@ -40,7 +40,7 @@ pub(super) fn explain(subject: &str, world: &World) -> Part {
         .overview
         .guest
         .as_ref()
-        .map(|guest| Scope(guest.only.clone()));
+        .map(|guest| GuestScope(guest.only.clone()));
     let record = match similar(subject, &names).as_slice() {
         _ if only
             .as_ref()
@@ -50,7 +50,10 @@ pub(super) fn explain(subject: &str, world: &World) -> Part {
             Problem::failed("record", "this guest does not see it")
                 .because(format!("its invitation allows only {only}"))
         }
-        _ if only.as_ref().is_some_and(|only| !only.names(subject)) => {
+        _ if only
+            .as_ref()
+            .is_some_and(|only| !only.includes_name(subject)) =>
+        {
             Problem::failed("record", "this guest does not see it")
                 .because("no project that its invitation allows runs this service")
                 .run("sidecar services")
@@ -80,7 +83,7 @@ pub(super) fn explain(subject: &str, world: &World) -> Part {
             }),
         similar => record
             .because(format!("similar names: {}", similar.join(", ")))
-            .run(format!("sidecar explain {}", shell_word(similar[0]))),
+            .run(format!("sidecar explain {}", shell_quote(similar[0]))),
     };
     steps.push(record.into());
     // A home outlasts the records of its service.
@@ -95,12 +98,12 @@ pub(super) fn explain(subject: &str, world: &World) -> Part {
         .chain(services.filter(is_short_name))
         .take(LISTED_MAX)
     {
-        steps.extend(project::data(service, None, world));
+        steps.extend(project::home_steps(service, None, world));
     }
-    part(format!("{subject:?}"), steps)
+    build_part(format!("{subject:?}"), steps)
 }
 
-fn is_in_known_project(subject: &str, world: &World) -> bool {
+fn is_in_known_project(subject: &str, world: &ExplainContext) -> bool {
     let mut projects = world
         .instances
         .iter()
@@ -112,9 +115,9 @@ fn is_in_known_project(subject: &str, world: &World) -> bool {
 
 /// Lists the services that `subject` may mean, if it names a project, or a service of several
 /// projects.
-fn candidates(subject: &str, world: &World) -> Option<Problem> {
+fn candidates(subject: &str, world: &ExplainContext) -> Option<Problem> {
     let (mut names, mut fault) = (
-        world.in_projects(subject),
+        world.qualified_names(subject),
         "several projects have this service",
     );
     if names.is_empty() {
@@ -130,8 +133,8 @@ fn candidates(subject: &str, world: &World) -> Option<Problem> {
         ));
         fault = "this is a project name; its services";
     }
-    let command = format!("sidecar explain {}", shell_word(names.first()?));
-    let problem = Problem::failed("name", fault).because(at_most(&names, LISTED_MAX));
+    let command = format!("sidecar explain {}", shell_quote(names.first()?));
+    let problem = Problem::failed("name", fault).because(format_list_up_to(&names, LISTED_MAX));
     Some(problem.fix("specify one, for example").run(command))
 }
 
@@ -147,6 +150,6 @@ pub(super) fn container(container: &ContainerDiagnosis, expected: &str) -> Findi
         true => running
             .because("the agent ignores it, or has not discovered it yet")
             .run(DOCTOR),
-        false => running.run(format!("sidecar explain {}", shell_word(service))),
+        false => running.run(format!("sidecar explain {}", shell_quote(service))),
     })
 }

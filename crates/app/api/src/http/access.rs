@@ -9,7 +9,7 @@
 //! 127.0.0.1 sends that name in `Host`.
 //!
 //! A client is local if both ends of its connection are addresses of this host, unless it comes
-//! through a data plane: those connect to a [separate loopback address](net::api_entrance). A token
+//! through a data plane: those connect to a [separate loopback address](net::api_alias). A token
 //! is accepted with any `Host`, as a foreign web page cannot have a token.
 //!
 //! The clients of a reverse proxy on this host count as local, since existing scripts may drain
@@ -32,13 +32,13 @@ use tracing::warn;
 
 use super::response::{error, with_header};
 use crate::{api_tokens::Tokens, audience::Audience, schema::CommandAccess};
-use net::{api_entrance::is_entrance, public_address::is_public};
+use net::{api_alias::is_api_alias, public_address::is_public};
 use sys::log::log_limiter::LogLimiter;
 
 /// Interval between log lines about wrong tokens from one address.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 /// How long the warning stays after a forwarded request was treated as local.
-const FORWARDED_SHOWN: Duration = Duration::from_secs(3600);
+const FORWARDED_WARNING_TTL: Duration = Duration::from_secs(3600);
 /// Longest part of a foreign `Host` that an error message repeats.
 const HOST_CHARS_MAX: usize = 64;
 
@@ -57,7 +57,7 @@ impl ClientAddresses {
     fn is_local(self) -> bool {
         let peer = self.peer.ip().to_canonical();
         let local = self.local.ip().to_canonical();
-        (peer.is_loopback() || peer == local) && !is_entrance(local)
+        (peer.is_loopback() || peer == local) && !is_api_alias(local)
     }
 }
 
@@ -72,7 +72,7 @@ pub(super) fn remote_client(head: &Parts) -> Option<IpAddr> {
 /// other's API.
 fn may_be_public(client: Option<ClientAddresses>) -> bool {
     client.is_none_or(|client| {
-        is_entrance(client.local.ip()) || (is_public(client.peer.ip()) && !client.is_local())
+        is_api_alias(client.local.ip()) || (is_public(client.peer.ip()) && !client.is_local())
     })
 }
 
@@ -105,7 +105,7 @@ enum Permission {
 }
 
 impl Permission {
-    fn of(method: &Method, path: &str) -> Self {
+    fn required_for(method: &Method, path: &str) -> Self {
         let is_read = *method == Method::GET || *method == Method::HEAD;
         match path {
             // The response contains only the CORS permissions.
@@ -202,7 +202,7 @@ impl Access {
     /// timer, because anyone who reads it makes a request and so runs this check.
     fn note_forwarding(&self, client: Option<ClientAddresses>, headers: &HeaderMap, now: Instant) {
         let mut forwarded = sys::lock(&self.forwarded);
-        forwarded.take_if(|(last, _)| *last + FORWARDED_SHOWN < now);
+        forwarded.take_if(|(last, _)| *last + FORWARDED_WARNING_TTL < now);
         if is_forwarded(headers) && client.is_some_and(ClientAddresses::is_local) {
             let (last, reporter) = forwarded.get_or_insert_with(|| (now, Reporter::default()));
             *last = now;
@@ -217,7 +217,7 @@ impl Access {
     /// Determines whether the client of a permitted request may see unredacted responses.
     pub(super) fn audience(&self, head: &Parts) -> Audience {
         let client = head.extensions.get::<ClientAddresses>().copied();
-        let token = bearer(&head.headers);
+        let token = bearer_token(&head.headers);
         if client.is_some_and(ClientAddresses::is_local) || self.accepts(token) {
             return Audience::Operator;
         }
@@ -249,7 +249,7 @@ impl Access {
 
     /// Returns what the client of a request needs to change state. A token in the request is
     /// ignored: the response must not confirm a guess.
-    pub(super) fn for_commands(&self, head: &Parts) -> CommandAccess {
+    pub(super) fn command_access(&self, head: &Parts) -> CommandAccess {
         self.without_token(head.extensions.get::<ClientAddresses>().copied())
     }
 
@@ -265,14 +265,14 @@ impl Access {
 
     /// Decides whether a request is permitted.
     fn authorize(&self, client: Option<ClientAddresses>, head: &Parts) -> Result<(), AccessError> {
-        let permission = Permission::of(&head.method, head.uri.path());
+        let permission = Permission::required_for(&head.method, head.uri.path());
         if permission == Permission::Probe {
             return Ok(());
         }
         if permission == Permission::Change && is_cross_origin(&head.headers) {
             return Err(AccessError::Origin);
         }
-        let token = bearer(&head.headers);
+        let token = bearer_token(&head.headers);
         let has_good_token = self.accepts(token);
         // A foreign web page cannot have a token, so a valid one makes the `Host` check
         // unnecessary.
@@ -288,7 +288,7 @@ impl Access {
             return Ok(());
         }
         if permission == Permission::Change
-            && concerns_data(head.uri.path())
+            && is_home_or_lock_path(head.uri.path())
             && is_forwarded(&head.headers)
         {
             return Err(token.map_or(AccessError::Forwarded, |_| AccessError::WrongToken));
@@ -385,14 +385,14 @@ fn is_forwarded(headers: &HeaderMap) -> bool {
 }
 
 /// Returns `true` for the paths of homes, locks and holds.
-fn concerns_data(path: &str) -> bool {
+fn is_home_or_lock_path(path: &str) -> bool {
     path.starts_with("/api/v2/homes/")
         || path.starts_with("/api/v2/turns/")
         || path.starts_with("/api/v2/holds/")
 }
 
 /// Returns the bearer token of a request.
-fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
+fn bearer_token(headers: &HeaderMap) -> Option<&[u8]> {
     let value = headers.get(header::AUTHORIZATION)?.as_bytes();
     let (scheme, token) = value.split_at_checked(7)?;
     let is_bearer = scheme.eq_ignore_ascii_case(b"bearer ");

@@ -22,13 +22,13 @@ use super::{
     open_connections::await_connections,
     query::{Query, invalid},
     request_handler::RequestHandler,
-    response::{JSON, Outcome, body, go_string, reject},
+    response::{HandlerResult, JSON, body, go_string, reject},
 };
 use crate::schema::{self, InstanceStatus};
 use cluster_state::{
-    replica::Commanded,
-    route_ack::Applied,
-    writer::{DrainOrder, DrainOutcome, DrainRequest},
+    replica::DrainResult,
+    route_ack::AckResult,
+    writer::{DrainOperation, DrainOutcome, DrainRequest},
 };
 use sys::text::values::parse_duration;
 
@@ -69,7 +69,7 @@ pub(super) async fn handle_drain(
     member: &MemberCommands,
     command: DrainCommand,
     head: &Parts,
-) -> Outcome {
+) -> HandlerResult {
     let api = &handler.api;
     let (mut id, api_version) = (command.id, command.api_version);
     if api_version == ApiVersion::V2 && id.len() == FULL_ID_CHARS {
@@ -78,7 +78,7 @@ pub(super) async fn handle_drain(
     let ((timeout, wait), idle) = match api_version {
         ApiVersion::Legacy => ((None, None), None),
         ApiVersion::V2 => {
-            let query = Query::of(head, parameters(command.undrain))?;
+            let query = Query::parse(head, parameters(command.undrain))?;
             let idle = query.duration("idle", WAIT_MAX, "a duration such as 10s, up to 5m")?;
             (timeout_and_wait(&query)?, idle)
         }
@@ -87,8 +87,8 @@ pub(super) async fn handle_drain(
     let request = DrainRequest {
         id: id.clone(),
         order: match command.undrain {
-            true => DrainOrder::Undrain,
-            false => DrainOrder::Drain { timeout },
+            true => DrainOperation::Undrain,
+            false => DrainOperation::Drain { timeout },
         },
         wait,
         reply_tx,
@@ -106,13 +106,13 @@ pub(super) async fn handle_drain(
     };
     let DrainOutcome::Done {
         done,
-        kept,
+        drains_revision: kept,
         applied_rx,
     } = outcome
     else {
-        if let Some(job) = handler.one_off(&id).await {
+        if let Some(job) = handler.find_one_off(&id).await {
             let hostname = api.views_rx.borrow().catalog.hostname.to_string();
-            let document = one_off_document(id, job.service, hostname, wait.is_some());
+            let document = one_off_result(id, job.service, hostname, wait.is_some());
             return Ok(match api_version {
                 ApiVersion::Legacy => {
                     legacy_response(&document.id, &document.name, Status::Unknown)
@@ -140,7 +140,7 @@ pub(super) async fn handle_drain(
         Some(within) => await_idle(api, &id, within).await,
         None => None,
     };
-    let document = document(id, &done, applied, connections);
+    let document = drain_response_body(id, &done, applied, connections);
     Ok(body(StatusCode::ACCEPTED, JSON, document))
 }
 
@@ -168,10 +168,10 @@ fn legacy_response(id: &str, name: &str, status: Status) -> Response {
     body(StatusCode::ACCEPTED, JSON, document)
 }
 
-fn document(
+fn drain_response_body(
     id: String,
-    done: &Commanded,
-    applied: Option<Applied>,
+    done: &DrainResult,
+    applied: Option<AckResult>,
     connections: Option<usize>,
 ) -> String {
     schema::encode(&schema::Commanded {
@@ -193,7 +193,7 @@ fn document(
 
 /// Builds the response for a one-off container. No host routes to it, so none has to confirm the
 /// command.
-fn one_off_document(id: String, name: String, hostname: String, waits: bool) -> schema::Commanded {
+fn one_off_result(id: String, name: String, hostname: String, waits: bool) -> schema::Commanded {
     schema::Commanded {
         id,
         name,
@@ -238,7 +238,9 @@ fn parameters(undrain: bool) -> &'static [&'static str] {
 
 /// Parses the `timeout` and `wait` parameters. Empty and repeated values are rejected, like unknown
 /// parameters: with a mistyped `timeout`, a drain would never end.
-pub(super) fn timeout_and_wait(query: &Query) -> Outcome<(Option<Duration>, Option<Duration>)> {
+pub(super) fn timeout_and_wait(
+    query: &Query,
+) -> HandlerResult<(Option<Duration>, Option<Duration>)> {
     let duration = |name, range: RangeInclusive<Duration>, expected| match *query.all(name) {
         [] => Ok(None),
         [text] => match parse_duration(text) {
@@ -257,9 +259,9 @@ pub(super) fn timeout_and_wait(query: &Query) -> Outcome<(Option<Duration>, Opti
 mod tests {
     use super::*;
 
-    fn parsed(query: &str, undrain: bool) -> Outcome<(Option<Duration>, Option<Duration>)> {
+    fn parsed(query: &str, undrain: bool) -> HandlerResult<(Option<Duration>, Option<Duration>)> {
         let request = axum::http::Request::post(format!("/?{query}")).body(());
-        timeout_and_wait(&Query::of(
+        timeout_and_wait(&Query::parse(
             &request.unwrap().into_parts().0,
             parameters(undrain),
         )?)

@@ -12,28 +12,32 @@ pub(super) const GZIP_FROM_BYTES: usize = 4 * 1024;
 
 /// The plain and gzipped encodings of a response body, each created on first request.
 #[derive(Debug, Default)]
-pub(super) struct Encoded([OnceLock<Bytes>; 2]);
+pub(super) struct CachedEncodings([OnceLock<Bytes>; 2]);
 
 /// A response body, either plain or gzipped.
-pub(super) struct Content {
+pub(super) struct EncodedBody {
     pub(super) bytes: Bytes,
     pub(super) is_gzipped: bool,
 }
 
-impl Encoded {
+impl CachedEncodings {
     /// Returns the encoding that suits a client, if it is cached already. Only large bodies are
     /// compressed.
-    pub(super) fn ready(&self, accepts_gzip: bool) -> Option<Content> {
+    pub(super) fn cached(&self, accepts_gzip: bool) -> Option<EncodedBody> {
         let is_gzipped = self.0[0].get()?.len() >= GZIP_FROM_BYTES && accepts_gzip;
         let bytes = self.0[usize::from(is_gzipped)].get()?.clone();
-        Some(Content { bytes, is_gzipped })
+        Some(EncodedBody { bytes, is_gzipped })
     }
 
     /// Returns the encoding that suits a client. Blocks for some milliseconds if it is not cached
     /// yet.
-    pub(super) fn make(&self, accepts_gzip: bool, encode: impl FnOnce() -> String) -> Content {
+    pub(super) fn get_or_encode(
+        &self,
+        accepts_gzip: bool,
+        encode: impl FnOnce() -> String,
+    ) -> EncodedBody {
         let plain = self.0[0].get_or_init(|| encode().into());
-        self.ready(accepts_gzip).unwrap_or_else(|| Content {
+        self.cached(accepts_gzip).unwrap_or_else(|| EncodedBody {
             bytes: self.0[1].get_or_init(|| gzip(plain).into()).clone(),
             is_gzipped: true,
         })

@@ -5,7 +5,7 @@ use std::{net::IpAddr, sync::Arc};
 
 use catalog::{Protocol, ProxyMode, Snapshot, Timestamp};
 
-use net::api_entrance::ApiEntrance;
+use net::api_alias::ApiAlias;
 use serde_json::{Value, json};
 
 use routes::{Route, Routes};
@@ -18,7 +18,7 @@ pub struct EnvoyV1 {
     /// Name instances by host name instead of IP address.
     pub use_hostnames: bool,
     /// The address to use instead for instances that point at the agent's own API.
-    pub entrance: ApiEntrance,
+    pub entrance: ApiAlias,
 }
 
 /// Returns the instances of a service at a ServicePort; `None` if `service` has another format than `NAME:PORT`. A
@@ -44,7 +44,7 @@ pub(super) fn registration(
     }
     // One entry per instance, as in Go Sidecar.
     endpoints.dedup_by(|a, b| (&a.hostname, &a.id) == (&b.hostname, &b.id));
-    let is_api = settings.entrance.api_test(routes.host);
+    let is_api = settings.entrance.api_matcher(routes.host);
     let hosts = endpoints.into_iter().map(|endpoint| {
         let record = snapshot.service(&endpoint.hostname, &endpoint.id);
         let address = if is_api(endpoint.address) {
@@ -113,7 +113,7 @@ pub(super) fn listeners(routes: &Routes, settings: EnvoyV1) -> String {
 
 fn routes_by_name(routes: &Routes) -> Vec<(String, u16, &Arc<Route>)> {
     let mut routes_by_name: Vec<_> = routes
-        .served()
+        .served_routes()
         .map(|(port, route)| (format!("{}:{port}", route.service), port, route))
         .collect();
     routes_by_name.sort_by(|a, b| a.0.cmp(&b.0));
@@ -135,19 +135,19 @@ mod tests {
     };
 
     use super::*;
-    use crate::http::tests::{recorded_state, vector};
+    use crate::http::tests::{recorded_body, recorded_state};
 
     const SETTINGS: EnvoyV1 = EnvoyV1 {
         bind: IpAddr::V4(Ipv4Addr::new(192, 168, 168, 168)),
         use_hostnames: false,
-        entrance: ApiEntrance::new(
+        entrance: ApiAlias::new(
             SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 7777),
             7946,
         ),
     };
 
     fn recorded(file: &str) -> Value {
-        serde_json::from_str(&vector(file)).unwrap()
+        serde_json::from_str(&recorded_body(file)).unwrap()
     }
 
     /// Recorded lists have no order, and contain the UDP port of `dns` as if it were TCP.
@@ -172,7 +172,7 @@ mod tests {
     #[test]
     fn documents_match_go_sidecar() {
         let snapshot = recorded_state("api-state.json");
-        let routes = Routes::of(&snapshot);
+        let routes = Routes::from_snapshot(&snapshot);
         for file in ["v1-clusters.json", "v1-clusters-node.json"] {
             let expected = as_set(&recorded(file), "clusters");
             assert_eq!(as_set(&parsed(clusters(&routes)), "clusters"), expected);
@@ -201,10 +201,10 @@ mod tests {
     #[test]
     fn tunneled_instances_are_not_registered() {
         let snapshot = recorded_state("api-state.json");
-        let mut routes = Routes::of(&snapshot);
+        let mut routes = Routes::from_snapshot(&snapshot);
         let mut route = Route::clone(&routes.by_port[&8080]);
         let (address, count) = (route.endpoints[0].address, route.endpoints.len());
-        route.endpoints[0].tunnel = Some(routes::Tunneled { address, tag: 1 });
+        route.endpoints[0].tunnel = Some(routes::TunneledPort { address, tag: 1 });
         route.is_private = true;
         routes.by_port.insert(8080, Arc::new(route));
         let document = parsed(registration(&routes, &snapshot, "frontend:8080", SETTINGS).unwrap());
@@ -214,10 +214,10 @@ mod tests {
     #[test]
     fn this_api_is_registered_at_its_entrance() {
         let snapshot = recorded_state("api-state.json");
-        let routes = Routes::of(&snapshot);
+        let routes = Routes::from_snapshot(&snapshot);
         let settings = EnvoyV1 {
             use_hostnames: true,
-            entrance: ApiEntrance::new(routes.by_port[&8090].endpoints[0].address, 7946),
+            entrance: ApiAlias::new(routes.by_port[&8090].endpoints[0].address, 7946),
             ..SETTINGS
         };
         let document = parsed(registration(&routes, &snapshot, "chat:8090", settings).unwrap());
@@ -227,7 +227,7 @@ mod tests {
     #[test]
     fn registrations_may_use_hostnames_and_have_go_times() {
         let snapshot = recorded_state("api-state.json");
-        let routes = Routes::of(&snapshot);
+        let routes = Routes::from_snapshot(&snapshot);
         let settings = EnvoyV1 {
             use_hostnames: true,
             ..SETTINGS

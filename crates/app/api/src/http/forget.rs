@@ -5,7 +5,7 @@ use axum::http::{StatusCode, request::Parts};
 use super::{
     Api, MemberCommands,
     query::Query,
-    response::{Outcome, json, reject},
+    response::{HandlerResult, json, reject},
 };
 use crate::schema::{ForgottenHost, encode};
 
@@ -16,8 +16,8 @@ pub(super) async fn handle(
     member: &MemberCommands,
     name: String,
     head: &Parts,
-) -> Outcome {
-    Query::of(head, &[])?;
+) -> HandlerResult {
+    Query::parse(head, &[])?;
     let snapshot = api.views_rx.borrow().catalog.clone();
     if snapshot.members.contains_key(&*name) {
         let message = format!(

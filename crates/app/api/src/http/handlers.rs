@@ -9,16 +9,16 @@ use axum::{
 use catalog::Timestamp;
 
 use super::{
-    commands,
-    documents::{DocumentKind, ServiceDocument},
-    envoy_v1, forget, holds, homes, host_drain, key_commands, problems, profile,
+    commands, deploy_locks, envoy_v1, forget, holds, homes, host_drain, key_commands, problems,
+    profile,
     request_handler::RequestHandler,
     response::{
-        self, JSON, Outcome, PLAIN, Rejection, allow_any_origin, body, empty, error, json,
+        self, HandlerResult, JSON, PLAIN, Rejection, allow_any_origin, body, empty, error, json,
         redirect, reject, with_header,
     },
+    response_cache::{CatalogBodyKind, ServiceBodyKind},
     router::{ApiEndpoint, Command, RouteError, resolve},
-    servers_page, turns, ui,
+    servers_page, ui,
     watch::Watcher,
 };
 use crate::schema::{Ready, encode};
@@ -59,20 +59,20 @@ impl RequestHandler {
         }
     }
 
-    async fn handle_endpoint(&self, target: ApiEndpoint, head: &Parts) -> Outcome {
+    async fn handle_endpoint(&self, target: ApiEndpoint, head: &Parts) -> HandlerResult {
         let (view, envoy) = (|| self.api.views_rx.borrow().clone(), self.api.envoy_v1);
         Ok(match target {
             ApiEndpoint::Home => home(),
             ApiEndpoint::Ui(file) => page(&self.api.page, file, head),
-            ApiEndpoint::UiByName => redirect("./"),
+            ApiEndpoint::UiIndexRedirect => redirect("./"),
             ApiEndpoint::Servers => {
                 let now = Timestamp::from(SystemTime::now());
                 let page = servers_page::page(&self.document_cache.latest().snapshot, now);
                 body(StatusCode::OK, "text/html", page)
             }
-            ApiEndpoint::Services => self.catalog_document(DocumentKind::Services, head).await,
+            ApiEndpoint::Services => self.catalog_response(CatalogBodyKind::Services, head).await,
             ApiEndpoint::State => {
-                self.catalog_document(DocumentKind::state_for(head), head)
+                self.catalog_response(CatalogBodyKind::state_for(head), head)
                     .await
             }
             ApiEndpoint::OneService(name) => allow_any_origin(self.one_service(&name)),
@@ -107,7 +107,7 @@ impl RequestHandler {
         })
     }
 
-    async fn handle_command(&self, command: Command, head: &Parts) -> Outcome {
+    async fn handle_command(&self, command: Command, head: &Parts) -> HandlerResult {
         let api = &self.api;
         let member = api
             .commands()
@@ -115,14 +115,16 @@ impl RequestHandler {
         match command {
             Command::Drain(drain) => commands::handle_drain(self, member, drain, head).await,
             Command::ForgetHost(name) => forget::handle(api, member, name, head).await,
-            Command::ChooseHome(name) => homes::choose(api, member, name, head).await,
+            Command::SetHome(name) => homes::set_home(api, member, name, head).await,
             Command::ForgetHome(name) => homes::forget(api, member, name, head).await,
-            Command::TakeTurn(name) => turns::take(member, name, head).await,
-            Command::EndTurn(name) => turns::end(member, name, head).await,
+            Command::AcquireDeployLock(name) => deploy_locks::take(member, name, head).await,
+            Command::ReleaseDeployLock(name) => deploy_locks::end(member, name, head).await,
             Command::TakeHold(name) => holds::take(member, name, head).await,
             Command::EndHold(name) => holds::end(member, name, head).await,
-            Command::NoteDeploy(name) => problems::note_deploy(member, &name, head).await,
-            Command::NoteDeployEvent(name) => problems::note_event(member, &name, head).await,
+            Command::RecordDeploy(name) => {
+                problems::record_legacy_deploy(member, &name, head).await
+            }
+            Command::RecordDeployEvent(name) => problems::record_event(member, &name, head).await,
             Command::DrainHost => host_drain::drain(api, member, head).await,
             Command::UndrainHost => host_drain::undrain(api, member, head).await,
             Command::ChangeKeys(order) => key_commands::handle(member, order, head).await,
@@ -135,15 +137,15 @@ impl RequestHandler {
 
     /// Returns a response about the whole catalog. It is compressed only on request, so other
     /// clients get the same headers as from Go Sidecar.
-    async fn catalog_document(&self, kind: DocumentKind, head: &Parts) -> Response {
+    async fn catalog_response(&self, kind: CatalogBodyKind, head: &Parts) -> Response {
         let accepts_gzip = response::accepts_gzip(head);
         let (_, content) = self.document_cache.get(kind, accepts_gzip).await;
-        allow_any_origin(response::encoded(content, None))
+        allow_any_origin(response::encoded_json(content, None))
     }
 
     fn one_service(&self, name: &str) -> Response {
         let documents = self.document_cache.latest();
-        let document = documents.of_service(ServiceDocument::Listing, name);
+        let document = documents.service_body(ServiceBodyKind::Listing, name);
         let missing = || {
             error(
                 StatusCode::NOT_FOUND,
@@ -159,7 +161,9 @@ impl RequestHandler {
             return json(encode(&Ready::Ready));
         }
         let waits_for_proxy = awaited.contains(&"proxy");
-        let trouble = waits_for_proxy.then(|| self.api.plane_trouble()).flatten();
+        let trouble = waits_for_proxy
+            .then(|| self.api.data_plane_error())
+            .flatten();
         let awaited = awaited.into_iter().map(str::to_owned).collect();
         let document = encode(&Ready::Waiting { awaited, trouble });
         body(StatusCode::SERVICE_UNAVAILABLE, JSON, document)
@@ -179,10 +183,14 @@ fn home() -> Response {
     with_header(response, header::LOCATION, "/ui/")
 }
 
-fn page(page: &ui::Page, file: &ui::File, head: &Parts) -> Response {
+fn page(page: &ui::WebUi, file: &ui::File, head: &Parts) -> Response {
     response::conditional(head, &page.tag(file), || {
         let response = body(StatusCode::OK, file.kind, page.text(file));
-        let response = with_header(response, header::CONTENT_SECURITY_POLICY, ui::POLICY);
+        let response = with_header(
+            response,
+            header::CONTENT_SECURITY_POLICY,
+            ui::CONTENT_SECURITY_POLICY,
+        );
         with_header(response, header::X_CONTENT_TYPE_OPTIONS, "nosniff")
     })
 }

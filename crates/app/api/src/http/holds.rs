@@ -4,7 +4,7 @@
 use api_types::selection::{FULL_ID_CHARS, short_id};
 use axum::http::{StatusCode, request::Parts};
 use cluster_state::{
-    replica::{HOLDS_MAX, HoldOrder, TooManyHolds},
+    replica::{HOLDS_MAX, HoldOperation, TooManyHolds},
     writer::HoldRequest,
 };
 use tokio::{sync::oneshot, time::timeout};
@@ -12,15 +12,15 @@ use tokio::{sync::oneshot, time::timeout};
 use super::{
     MemberCommands,
     commands::COMMAND_TIMEOUT,
-    host_drain::stopping,
+    host_drain::reject_as_stopping,
     query::Query,
-    response::{Outcome, json, reject},
+    response::{HandlerResult, json, reject},
 };
 use crate::schema::{Hold, encode};
 
 /// Takes or renews a hold. The size limit of the request head bounds the `except` list.
-pub(super) async fn take(member: &MemberCommands, service: String, head: &Parts) -> Outcome {
-    let query = Query::of(head, &["except"])?;
+pub(super) async fn take(member: &MemberCommands, service: String, head: &Parts) -> HandlerResult {
+    let query = Query::parse(head, &["except"])?;
     let lists = query.all("except");
     let ids = lists.iter().flat_map(|list| list.split_terminator(','));
     let ids = ids.map(|id| {
@@ -31,16 +31,16 @@ pub(super) async fn take(member: &MemberCommands, service: String, head: &Parts)
         }
     });
     let except = ids.map(str::to_owned).collect();
-    send(member, service, HoldOrder::Take { except }).await
+    send(member, service, HoldOperation::Take { except }).await
 }
 
-pub(super) async fn end(member: &MemberCommands, service: String, head: &Parts) -> Outcome {
-    Query::of(head, &[])?;
-    send(member, service, HoldOrder::End).await
+pub(super) async fn end(member: &MemberCommands, service: String, head: &Parts) -> HandlerResult {
+    Query::parse(head, &[])?;
+    send(member, service, HoldOperation::End).await
 }
 
-async fn send(member: &MemberCommands, service: String, order: HoldOrder) -> Outcome {
-    let is_held = order != HoldOrder::End;
+async fn send(member: &MemberCommands, service: String, order: HoldOperation) -> HandlerResult {
+    let is_held = order != HoldOperation::End;
     let (reply_tx, reply_rx) = oneshot::channel();
     let request = HoldRequest {
         service: service.clone(),
@@ -58,6 +58,6 @@ async fn send(member: &MemberCommands, service: String, order: HoldOrder) -> Out
                 format!("cannot hold {service}: this host has the maximum of {HOLDS_MAX} holds");
             reject(StatusCode::CONFLICT, message)
         }
-        Ok(None) | Err(_) => stopping(),
+        Ok(None) | Err(_) => reject_as_stopping(),
     }
 }

@@ -4,20 +4,20 @@ use std::sync::Arc;
 
 use axum::http::{StatusCode, request::Parts};
 use catalog::{HomeError, HomeReason, Service, Snapshot, Timestamp};
-use cluster_state::data_homes::HomeKeeper;
+use cluster_state::data_homes::HomeManager;
 use history::{Event, Incident, merge::ClusterEvent};
-use sys::text::some_of;
+use sys::text::format_list;
 
 use super::{
     Api, MemberCommands,
     access::remote_client,
     inventories,
     query::{Query, invalid},
-    response::{Outcome, json, no_cache, reject},
+    response::{HandlerResult, json, no_cache, reject},
 };
 use crate::schema::{Home, HomeChange, Homes, encode};
 
-fn keeper(api: &Api) -> Option<&HomeKeeper> {
+fn keeper(api: &Api) -> Option<&HomeManager> {
     api.commands().ok()?.homes.as_ref()
 }
 
@@ -26,7 +26,7 @@ fn keeper(api: &Api) -> Option<&HomeKeeper> {
 fn table(api: &Api) -> Arc<catalog::Homes> {
     keeper(api).map_or_else(
         || api.views_rx.borrow().host.homes.clone(),
-        HomeKeeper::homes,
+        HomeManager::homes,
     )
 }
 
@@ -61,7 +61,7 @@ pub(super) fn events(api: &Api, wanted: Option<&str>, since: Timestamp) -> Vec<C
 }
 
 /// Lists the homes.
-pub(super) fn document(api: &Api) -> Homes {
+pub(super) fn current_homes(api: &Api) -> Homes {
     let view = api.views_rx.borrow().clone();
     let (keeper, table) = (keeper(api), table(api));
     let owned = |hosts: Vec<&str>| hosts.into_iter().map(str::to_owned).collect();
@@ -74,41 +74,41 @@ pub(super) fn document(api: &Api) -> Homes {
             generation: decision.generation,
             reason: decision.reason,
             since: decision.since.to_string(),
-            rivals: owned(home.rivals()),
+            rivals: owned(home.conflicting_hosts()),
             former_hosts: owned(home.former_hosts()),
         })
     });
     Homes {
         homes: homes.collect(),
-        older_agents: keeper.map(HomeKeeper::older_agents).unwrap_or_default(),
+        older_agents: keeper.map(HomeManager::older_agents).unwrap_or_default(),
         silent: Vec::new(),
     }
 }
 
 /// Responds with the list of homes. With `probe`, first queries each home host to find those that
 /// do not respond.
-pub(super) async fn list(api: &Api, head: &Parts) -> Outcome {
-    let probes = Query::of(head, &["probe"])?.flag("probe")?;
+pub(super) async fn list(api: &Api, head: &Parts) -> HandlerResult {
+    let probes = Query::parse(head, &["probe"])?.flag("probe")?;
     let silent = match keeper(api) {
-        Some(keeper) if probes => keeper.silent_homes().await,
+        Some(keeper) if probes => keeper.unresponsive_homes().await,
         _ => Vec::new(),
     };
     let homes = Homes {
         silent,
-        ..document(api)
+        ..current_homes(api)
     };
     Ok(no_cache(json(encode(&homes))))
 }
 
 /// Makes a host the home of a service. Repeating the request succeeds, and reaches agents that were
 /// unreachable before.
-pub(super) async fn choose(
+pub(super) async fn set_home(
     api: &Api,
     member: &MemberCommands,
     service: String,
     head: &Parts,
-) -> Outcome {
-    let query = Query::of(head, &["host", "reason", "force"])?;
+) -> HandlerResult {
+    let query = Query::parse(head, &["host", "reason", "force"])?;
     let reason = match query.get("reason") {
         None | Some("command") => HomeReason::Command,
         Some("move") => HomeReason::Move,
@@ -116,10 +116,10 @@ pub(super) async fn choose(
         Some(other) => return Err(invalid("reason", other, "command, move or restore")),
     };
     let snapshot = api.views_rx.borrow().catalog.clone();
-    let known = document(api);
-    let known = known.of(&service);
+    let known = current_homes(api);
+    let known = known.for_service(&service);
     // `sidecar compose` knows the service from its file, also after the cluster has forgotten all instances.
-    let is_known = known.is_some() || copies(&snapshot, &service).next().is_some();
+    let is_known = known.is_some() || stateful_instances(&snapshot, &service).next().is_some();
     if !is_known && reason == HomeReason::Command {
         let message = format!("{service:?} is not a stateful service; `sidecar home` lists them");
         return reject(StatusCode::NOT_FOUND, message);
@@ -130,12 +130,12 @@ pub(super) async fn choose(
         home.host == host || home.former_hosts.iter().any(|former| former == host)
     });
     if !snapshot.members.contains_key(host) && !was_home {
-        let members = some_of(snapshot.members.keys());
+        let members = format_list(snapshot.members.keys());
         return Err(invalid("host", host, &format!("a member: {members}")));
     }
     // For a move or restore, `sidecar compose` has inspected the data itself.
     let is_vouched_for = query.flag("force")? || reason != HomeReason::Command;
-    if !is_vouched_for && !was_home && !has_had(api, &snapshot, &service, host).await {
+    if !is_vouched_for && !was_home && !has_run_on(api, &snapshot, &service, host).await {
         let message = format!(
             "{host} has no known copy of the data of {service}, so its clients would lose their data: copy the data to \
              {host} and deploy the service on it, or use --force if {host} already has the data"
@@ -146,7 +146,7 @@ pub(super) async fn choose(
 }
 
 /// Whether the catalog or the host's Docker daemon shows that a service has run on that host.
-async fn has_had(api: &Api, snapshot: &Snapshot, service: &str, host: &str) -> bool {
+async fn has_run_on(api: &Api, snapshot: &Snapshot, service: &str, host: &str) -> bool {
     if snapshot
         .services()
         .any(|record| record.name == service && record.hostname == host)
@@ -168,8 +168,8 @@ pub(super) async fn forget(
     member: &MemberCommands,
     service: String,
     head: &Parts,
-) -> Outcome {
-    Query::of(head, &[])?;
+) -> HandlerResult {
+    Query::parse(head, &[])?;
     let view = api.views_rx.borrow().clone();
     if view.host.homes.get(&service).is_none() {
         let message = format!(
@@ -178,7 +178,7 @@ pub(super) async fn forget(
         );
         return reject(StatusCode::NOT_FOUND, message);
     }
-    if let Some(copy) = copies(&view.catalog, &service).next() {
+    if let Some(copy) = stateful_instances(&view.catalog, &service).next() {
         let message = format!(
             "{service} is still running on {}, and --forget is only for removed services: stop it first",
             copy.hostname
@@ -189,7 +189,10 @@ pub(super) async fn forget(
 }
 
 /// Returns the running instances of a stateful service.
-fn copies<'a>(snapshot: &'a Snapshot, service: &'a str) -> impl Iterator<Item = &'a Service> {
+fn stateful_instances<'a>(
+    snapshot: &'a Snapshot,
+    service: &'a str,
+) -> impl Iterator<Item = &'a Service> {
     let records = snapshot.services().map(AsRef::as_ref);
     records.filter(move |record: &&Service| {
         record.name == service && record.traits.needs_home() && !record.is_tombstone()
@@ -202,7 +205,7 @@ async fn decide(
     host: Option<&str>,
     reason: HomeReason,
     head: &Parts,
-) -> Outcome {
+) -> HandlerResult {
     let Some(keeper) = &member.homes else {
         return reject(
             StatusCode::CONFLICT,

@@ -8,11 +8,11 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use axum::http::{StatusCode, request::Parts};
 use catalog::{Service, Status};
 use cluster_state::{
-    drains::drains_file::Kept,
-    writer::{DrainOrder, HostDrainRequest, RoutingRequest},
+    drains::drains_file::StoredDrains,
+    writer::{DrainOperation, HostDrainRequest, RoutingRequest},
 };
 use routes::View;
-use sys::text::at_most;
+use sys::text::format_list_up_to;
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout, timeout_at},
@@ -23,53 +23,53 @@ use super::{
     commands::{COMMAND_TIMEOUT, await_saved, timeout_and_wait},
     open_connections::{Connections, await_connections},
     query::Query,
-    response::{JSON, Outcome, body, reject},
+    response::{HandlerResult, JSON, body, reject},
     v2::wait::is_routed,
 };
 use crate::schema::{Applied, HostCommanded, HostInstance, encode};
 
 /// Default of the `wait` parameter.
-const WAIT: Duration = Duration::from_secs(30);
+const DEFAULT_WAIT: Duration = Duration::from_secs(30);
 /// Minimum time for the confirmations, even if an earlier step has used up the wait.
 const CONFIRMATION_TIME_MIN: Duration = Duration::from_secs(1);
 /// Maximum number of instances in one request for confirmations.
-const INQUIRY_INSTANCES_MAX: usize = 256;
+const CONFIRMATION_BATCH_MAX: usize = 256;
 /// Maximum number of services named in a rejection, and of clients named for one instance.
 const SERVICES_NAMED_MAX: usize = 16;
 const CLIENTS_NAMED_MAX: usize = 4;
 
-pub(super) async fn drain(api: &Api, member: &MemberCommands, head: &Parts) -> Outcome {
-    let query = Query::of(head, &["timeout", "wait", "force"])?;
+pub(super) async fn drain(api: &Api, member: &MemberCommands, head: &Parts) -> HandlerResult {
+    let query = Query::parse(head, &["timeout", "wait", "force"])?;
     let (timeout, wait) = timeout_and_wait(&query)?;
     let is_forced = query.flag("force")?;
-    let until = Instant::now() + wait.unwrap_or(WAIT);
+    let until = Instant::now() + wait.unwrap_or(DEFAULT_WAIT);
     let before = await_start(api, until).await?;
     let mut protected = own_instances(&before);
     protected.retain(|record| !is_forced && is_routed(&before.routes, record));
-    refuse_outage(&protected, &before)?;
+    check_no_outage(&protected, &before)?;
 
-    let kept = order(member, DrainOrder::Drain { timeout }).await?;
-    let instances = own_instances(&current(api));
+    let kept = send_order(member, DrainOperation::Drain { timeout }).await?;
+    let instances = own_instances(&current_view(api));
     let applied = confirm(api, &instances, false, until).await?;
     // Check again: the substitute instances may be on a host that was drained at the same time.
-    if let Err(refusal) = refuse_outage(&protected, &current(api)) {
-        order(member, DrainOrder::Undrain).await?;
+    if let Err(refusal) = check_no_outage(&protected, &current_view(api)) {
+        send_order(member, DrainOperation::Undrain).await?;
         return Err(refusal);
     }
-    let connections = await_connections(&current(api), &instances, until).await;
+    let connections = await_connections(&current_view(api), &instances, until).await;
     respond(api, member, &kept, &instances, connections, applied).await
 }
 
-pub(super) async fn undrain(api: &Api, member: &MemberCommands, head: &Parts) -> Outcome {
-    let (_, wait) = timeout_and_wait(&Query::of(head, &["wait"])?)?;
-    let until = Instant::now() + wait.unwrap_or(WAIT);
+pub(super) async fn undrain(api: &Api, member: &MemberCommands, head: &Parts) -> HandlerResult {
+    let (_, wait) = timeout_and_wait(&Query::parse(head, &["wait"])?)?;
+    let until = Instant::now() + wait.unwrap_or(DEFAULT_WAIT);
     await_start(api, until).await?;
-    let kept = order(member, DrainOrder::Undrain).await?;
+    let kept = send_order(member, DrainOperation::Undrain).await?;
     let mut views_rx = api.views_rx.clone();
     // After the timeout, the response shows the instances that are not healthy.
     let _ = timeout_at(until, views_rx.wait_for(|view| are_checks_passed(view))).await;
 
-    let view = current(api);
+    let view = current_view(api);
     let instances = own_instances(&view);
     let mut routed = instances.clone();
     routed.retain(|record| is_routed(&view.routes, record) && !record.lacks_tunnel());
@@ -92,7 +92,7 @@ pub async fn await_withdrawal(api: &Api, within: Duration) {
     let mut views_rx = api.views_rx.clone();
     // The shutdown goes on whatever the outcome of each step.
     let _ = timeout_at(until, views_rx.wait_for(|view| is_withdrawn(view))).await;
-    let view = current(api);
+    let view = current_view(api);
     let mut instances = own_instances(&view);
     instances.retain(|record| !record.is_alive());
     let _ = confirm(api, &instances, false, until).await;
@@ -103,16 +103,16 @@ pub async fn await_withdrawal(api: &Api, within: Duration) {
 fn is_withdrawn(view: &View) -> bool {
     let mut serving = own_instances(view);
     serving.retain(|record| record.is_alive());
-    let last = without_substitute(&serving, view);
+    let last = services_without_substitute(&serving, view);
     serving.iter().all(|record| last.contains(&*record.name))
 }
 
-fn current(api: &Api) -> Arc<View> {
+fn current_view(api: &Api) -> Arc<View> {
     api.views_rx.borrow().clone()
 }
 
 /// Waits for the first view that includes the instances of both this host and the others.
-async fn await_start(api: &Api, until: Instant) -> Outcome<Arc<View>> {
+async fn await_start(api: &Api, until: Instant) -> HandlerResult<Arc<View>> {
     let mut views_rx = api.views_rx.clone();
     match timeout_at(until, views_rx.wait_for(|view| view.is_routing)).await {
         Ok(Ok(view)) => Ok(view.clone()),
@@ -141,7 +141,10 @@ fn are_checks_passed(view: &View) -> bool {
 
 /// Returns the services of these instances with a ServicePort that no other host serves. A host to which this one cannot
 /// connect does not count.
-fn without_substitute<'a>(instances: &'a [Arc<Service>], view: &'a View) -> BTreeSet<&'a str> {
+fn services_without_substitute<'a>(
+    instances: &'a [Arc<Service>],
+    view: &'a View,
+) -> BTreeSet<&'a str> {
     let mut ports = BTreeSet::from_iter(instances.iter().flat_map(|record| service_ports(record)));
     for other in view.catalog.services() {
         let is_reachable_peer = *other.hostname != *view.catalog.hostname
@@ -163,12 +166,12 @@ fn service_ports(record: &Service) -> impl Iterator<Item = (&str, &str, u16)> {
 }
 
 /// Fails if one of these instances belongs to a service that no other host serves.
-fn refuse_outage(instances: &[Arc<Service>], view: &View) -> Outcome<()> {
-    let services = without_substitute(instances, view);
+fn check_no_outage(instances: &[Arc<Service>], view: &View) -> HandlerResult<()> {
+    let services = services_without_substitute(instances, view);
     if services.is_empty() {
         return Ok(());
     }
-    let names = at_most(&services, SERVICES_NAMED_MAX);
+    let names = format_list_up_to(&services, SERVICES_NAMED_MAX);
     let host = &view.catalog.hostname;
     // A second instance of a database would start without the data.
     let has_data = instances
@@ -188,7 +191,7 @@ fn refuse_outage(instances: &[Arc<Service>], view: &View) -> Outcome<()> {
 
 /// Sends a drain or undrain order to the catalog writer. On return, the current view shows its
 /// effect.
-async fn order(member: &MemberCommands, order: DrainOrder) -> Outcome<Kept> {
+async fn send_order(member: &MemberCommands, order: DrainOperation) -> HandlerResult<StoredDrains> {
     let (reply_tx, reply_rx) = oneshot::channel();
     let exchange = async {
         let request = HostDrainRequest { order, reply_tx };
@@ -197,11 +200,11 @@ async fn order(member: &MemberCommands, order: DrainOrder) -> Outcome<Kept> {
     };
     match timeout(COMMAND_TIMEOUT, exchange).await {
         Ok(Some(kept)) => Ok(kept),
-        _ => stopping(),
+        _ => reject_as_stopping(),
     }
 }
 
-pub(super) fn stopping<T>() -> Outcome<T> {
+pub(super) fn reject_as_stopping<T>() -> HandlerResult<T> {
     reject(
         StatusCode::SERVICE_UNAVAILABLE,
         "the agent is stopping or does not answer",
@@ -214,10 +217,10 @@ async fn confirm(
     instances: &[Arc<Service>],
     is_routed: bool,
     until: Instant,
-) -> Outcome<Applied> {
+) -> HandlerResult<Applied> {
     let until = until.max(Instant::now() + CONFIRMATION_TIME_MIN);
     let [mut confirmed, mut unconfirmed, mut not_asked] = [(); 3].map(|()| BTreeSet::new());
-    for batch in instances.chunks(INQUIRY_INSTANCES_MAX) {
+    for batch in instances.chunks(CONFIRMATION_BATCH_MAX) {
         let (applied_tx, applied_rx) = oneshot::channel();
         let keys = batch
             .iter()
@@ -228,8 +231,11 @@ async fn confirm(
             within: until.saturating_duration_since(Instant::now()),
             applied_tx,
         };
-        api.routing_tx.send(request).await.or_else(|_| stopping())?;
-        let applied = applied_rx.await.or_else(|_| stopping())?;
+        api.routing_tx
+            .send(request)
+            .await
+            .or_else(|_| reject_as_stopping())?;
+        let applied = applied_rx.await.or_else(|_| reject_as_stopping())?;
         confirmed.extend(applied.confirmed_hosts().cloned());
         unconfirmed.extend(applied.unconfirmed);
         not_asked.extend(applied.not_asked);
@@ -244,15 +250,15 @@ async fn confirm(
 async fn respond(
     api: &Api,
     member: &MemberCommands,
-    kept: &Kept,
+    kept: &StoredDrains,
     instances: &[Arc<Service>],
     connections: Vec<Connections>,
     applied: Applied,
-) -> Outcome {
+) -> HandlerResult {
     // Revision 0 means that nothing has changed since startup, so there is nothing to save.
     let saved = kept.revision == 0 || await_saved(member, kept.revision).await;
-    let view = current(api);
-    let mut down = without_substitute(instances, &view);
+    let view = current_view(api);
+    let mut down = services_without_substitute(instances, &view);
     for record in instances.iter().filter(|record| record.is_alive()) {
         down.remove(&*record.name);
     }

@@ -18,7 +18,7 @@ pub(super) async fn collect(api: &Api, project: &str) -> Inventories {
 
 pub(super) async fn engine(api: &Api) -> EngineIdentity {
     let identity = match reader(api) {
-        Some(reader) => Box::pin(reader.engine()).await,
+        Some(reader) => Box::pin(reader.engine_identity()).await,
         None => Vec::new(),
     };
     EngineIdentity { identity }

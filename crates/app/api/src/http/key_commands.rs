@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use axum::http::{StatusCode, request::Parts};
 use catalog::Fingerprint;
 use keys::{
-    commands::{self, CommandError, GuestOrder, JoinOrder},
+    commands::{self, CommandError, GuestRequest, JoinLineChange},
     rotation::{KeyChange, KeyProblems, change},
     store::{KeyStore, command_proof},
 };
@@ -20,7 +20,7 @@ use zeroize::Zeroizing;
 use super::{
     Api, MemberCommands,
     query::Query,
-    response::{Outcome, json, reject},
+    response::{HandlerResult, json, reject},
     v2,
 };
 use crate::schema::{ChangeReport, Expelled, HostProblem, Joined, encode};
@@ -29,12 +29,12 @@ use crate::schema::{ChangeReport, Expelled, HostProblem, Joined, encode};
 #[derive(Debug)]
 pub struct JoinRequest {
     /// The join line and its options.
-    pub order: JoinOrder,
+    pub order: JoinLineChange,
     /// Receives the outcome, or the reason why nothing has changed.
     pub reply_tx: oneshot::Sender<Result<Joined, Problem>>,
 }
 
-fn keys(member: &MemberCommands) -> Outcome<&Arc<KeyStore>> {
+fn keys(member: &MemberCommands) -> HandlerResult<&Arc<KeyStore>> {
     let Some(keys) = &member.keys else {
         let message = "this agent has no join line, so it cannot change the keys of the cluster";
         return reject(StatusCode::NOT_FOUND, message);
@@ -43,11 +43,11 @@ fn keys(member: &MemberCommands) -> Outcome<&Arc<KeyStore>> {
 }
 
 /// Verifies and consumes the request's single-use proof, and returns the proof's content.
-async fn authorise(member: &MemberCommands, query: &Query) -> Outcome<Zeroizing<Vec<u8>>> {
+async fn authorise(member: &MemberCommands, query: &Query) -> HandlerResult<Zeroizing<Vec<u8>>> {
     let directory = member.state_directory.clone();
     let text = query.get("proof").unwrap_or_default().to_owned();
     // The proof is a file in the state directory, so its check blocks.
-    let spending = blocking(move || command_proof::spend(directory.path()?, &text));
+    let spending = blocking(move || command_proof::consume(directory.path()?, &text));
     let Some(content) = spending.await else {
         let message = "only `sidecar join`, `join-token`, `invite` and `expel` on this host may change the keys, as a user who can write to SIDECAR_STATE_DIR";
         return reject(StatusCode::FORBIDDEN, message);
@@ -56,8 +56,12 @@ async fn authorise(member: &MemberCommands, query: &Query) -> Outcome<Zeroizing<
 }
 
 /// Changes the gossip keys, and responds with the hosts that did not apply the change.
-pub(super) async fn handle(member: &MemberCommands, wanted: KeyChange, head: &Parts) -> Outcome {
-    let query = Query::of(head, &["proof", "without"])?;
+pub(super) async fn handle(
+    member: &MemberCommands,
+    wanted: KeyChange,
+    head: &Parts,
+) -> HandlerResult {
+    let query = Query::parse(head, &["proof", "without"])?;
     let keys = keys(member)?;
     authorise(member, &query).await?;
     let report = change(keys, wanted, &hosts_that_may_lose_contact(&query)).await;
@@ -69,7 +73,10 @@ pub(super) async fn handle(member: &MemberCommands, wanted: KeyChange, head: &Pa
 }
 
 /// Authorises a request and parses the command from the content of its proof.
-async fn order<T: DeserializeOwned>(member: &MemberCommands, query: &Query) -> Outcome<T> {
+async fn authorised_order<T: DeserializeOwned>(
+    member: &MemberCommands,
+    query: &Query,
+) -> HandlerResult<T> {
     let Ok(order) = serde_json::from_slice(&authorise(member, query).await?) else {
         let message = "the agent cannot read the request; run the command with the \
                        same version of sidecar as the agent";
@@ -79,13 +86,13 @@ async fn order<T: DeserializeOwned>(member: &MemberCommands, query: &Query) -> O
 }
 
 /// Passes the join line in the proof to the agent.
-pub(super) async fn join(member: &MemberCommands, head: &Parts) -> Outcome {
-    let query = Query::of(head, &["proof"])?;
+pub(super) async fn join(member: &MemberCommands, head: &Parts) -> HandlerResult {
+    let query = Query::parse(head, &["proof"])?;
     if member.state_directory.path().is_none() {
         let message = "this agent cannot store a join line: make its SIDECAR_STATE_DIR writable and restart it, or set SIDECAR_JOIN";
         return reject(StatusCode::CONFLICT, message);
     }
-    let order = order(member, &query).await?;
+    let order = authorised_order(member, &query).await?;
     let (reply_tx, reply_rx) = oneshot::channel();
     // If sending fails, the dropped `reply_tx` causes an error below.
     let _ = member.join_tx.try_send(JoinRequest { order, reply_tx });
@@ -100,20 +107,20 @@ pub(super) async fn join(member: &MemberCommands, head: &Parts) -> Outcome {
 }
 
 /// Adds the invitation that the content of the proof describes.
-pub(super) async fn invite(member: &MemberCommands, head: &Parts) -> Outcome {
-    let query = Query::of(head, &["proof"])?;
+pub(super) async fn invite(member: &MemberCommands, head: &Parts) -> HandlerResult {
+    let query = Query::parse(head, &["proof"])?;
     let keys = keys(member)?;
-    let order = order(member, &query).await?;
+    let order = authorised_order(member, &query).await?;
     let invitation = commands::invite(keys, order).await;
     let invitation = invitation.or_else(|refusal| reject(StatusCode::CONFLICT, refusal))?;
     Ok(json(encode(&v2::admissions::invitation(&invitation))))
 }
 
 /// Adds the guest invitation that the content of the proof describes.
-pub(super) async fn invite_guest(member: &MemberCommands, head: &Parts) -> Outcome {
-    let query = Query::of(head, &["proof"])?;
+pub(super) async fn invite_guest(member: &MemberCommands, head: &Parts) -> HandlerResult {
+    let query = Query::parse(head, &["proof"])?;
     let keys = keys(member)?;
-    let order: GuestOrder = order(member, &query).await?;
+    let order: GuestRequest = authorised_order(member, &query).await?;
     let fingerprint = order.fingerprint;
     let guest = commands::invite_guest(keys, order).await;
     let guest = guest.or_else(|refusal| reject(StatusCode::CONFLICT, refusal))?;
@@ -126,8 +133,8 @@ pub(super) async fn expel(
     member: &MemberCommands,
     subject: String,
     head: &Parts,
-) -> Outcome {
-    let query = Query::of(head, &["proof"])?;
+) -> HandlerResult {
+    let query = Query::parse(head, &["proof"])?;
     let keys = keys(member)?.clone();
     authorise(member, &query).await?;
     // Run in a separate task, since a disconnecting client would otherwise cancel the change

@@ -16,14 +16,14 @@ pub(super) struct Limits {
 
 impl Limits {
     /// Derives the limits from the file descriptor limit of this process.
-    pub(super) fn of_this_process() -> Self {
-        Self::of_descriptors(descriptors::limit())
+    pub(super) fn for_this_process() -> Self {
+        Self::from_fd_limit(descriptors::limit())
     }
 
     /// Reserves at most a quarter of the file descriptors for watchers and an eighth for other
     /// connections. The rest is for gossip, health checks, DNS and, if it runs in this process, the
     /// proxy.
-    fn of_descriptors(limit: usize) -> Self {
+    fn from_fd_limit(limit: usize) -> Self {
         Self {
             connections: CONNECTIONS_MAX.min(limit / 8).max(1),
             watchers: WATCHERS_MAX.min(limit / 4).max(1),
@@ -49,7 +49,7 @@ mod tests {
                 connections,
                 watchers,
             };
-            assert_eq!(Limits::of_descriptors(descriptors), limits);
+            assert_eq!(Limits::from_fd_limit(descriptors), limits);
         }
     }
 }

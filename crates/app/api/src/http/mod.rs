@@ -10,8 +10,8 @@
 //! - `request_handler`: state that all requests share
 //! - `handlers`: request handlers; `query`: their parameters; `response`: response helpers
 //! - `v2`: the responses and events of `/api/v2`
-//! - `documents`: cache of the large response bodies, encoded once per snapshot;
-//!   `service_documents`: those of `/api/v2`
+//! - `response_cache`: cache of the large response bodies, encoded once per snapshot;
+//!   `service_responses`: those of `/api/v2`
 //! - `traffic_cache`: cache of the traffic summaries; `encoded`: the plain and gzipped bodies in
 //!   both caches
 //! - `watch`: Go Sidecar's streaming endpoint; `streaming`: streaming bodies
@@ -25,7 +25,7 @@
 mod access;
 mod commands;
 mod connection;
-mod documents;
+mod deploy_locks;
 mod embedded;
 mod encoded;
 mod envoy_v1;
@@ -40,19 +40,19 @@ mod limits;
 mod open_connections;
 mod problems;
 mod profile;
-mod proxy_document;
+mod proxy_response;
 mod query;
 mod request_body;
 mod request_handler;
 mod response;
+mod response_cache;
 mod router;
-pub mod routes_document;
+pub mod routes_response;
 mod servers_page;
-mod service_documents;
+mod service_responses;
 mod streaming;
 mod tls;
 mod traffic_cache;
-mod turns;
 mod ui;
 mod v2;
 mod watch;
@@ -80,7 +80,7 @@ use request_handler::RequestHandler;
 use routes::View;
 use socket2::{SockRef, TcpKeepalive};
 use sys::{files::state_file::StateDirectory, log::repeated_failure::RepeatedFailure};
-pub use tls::{Reloader, Tls, TlsFiles};
+pub use tls::{CertificateReloader, Tls, TlsFiles};
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::{Semaphore, mpsc, watch as channel},
@@ -88,14 +88,14 @@ use tokio::{
     time::timeout,
 };
 use tokio_util::sync::CancellationToken;
-pub use ui::Page;
-pub use v2::{CHANGES_MAX, EventLog, Hosts, poll_status};
+pub use ui::WebUi;
+pub use v2::{CHANGES_MAX, EventLog, HostListCache, poll_status};
 
 use crate::{
-    audience::{Audience, HIDDEN},
+    audience::{Audience, REDACTED},
     explain::Engine,
     local_status::LocalStatus,
-    schema::{Failures, Plane},
+    schema::{CheckFailures, Plane},
 };
 
 /// Timeout for open connections to finish after the agent stops.
@@ -109,7 +109,7 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// Interval between keepalive probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of unhealthy instances per response whose host is asked why the check failed.
-const EVIDENCE_MAX: usize = 8;
+const FAILURE_LOOKUPS_MAX: usize = 8;
 
 /// Data sources of the API, and the destination of its commands.
 #[derive(Clone)]
@@ -137,13 +137,13 @@ pub struct Api {
     /// Log of the latest changes.
     pub event_log: Arc<EventLog>,
     /// Members and other known hosts.
-    pub hosts: Arc<Hosts>,
+    pub hosts: Arc<HostListCache>,
     /// The data plane.
     pub proxy: Plane,
     /// The container engine, if it is a source of services.
     pub engine: Option<Engine>,
     /// The web page.
-    pub page: Arc<Page>,
+    pub page: Arc<WebUi>,
     /// Permit to record a profile; `None` if the profiler is off.
     pub profiler: Option<Profiler>,
     /// The response body of `/api/v2/settings`.
@@ -173,17 +173,17 @@ pub struct MemberCommands {
     /// Destination of commands that hold traffic back from new instances during a deploy.
     pub hold_tx: mpsc::Sender<cluster_state::writer::HoldRequest>,
     /// Destination of requests for the deploy lock.
-    pub locks_tx: mpsc::Sender<cluster_state::locks::Request>,
+    pub locks_tx: mpsc::Sender<cluster_state::locks::HolderRequest>,
     /// Destination of commands to forget a dead host; `None` without gossip.
     pub departures: Option<cluster_state::departures::Departures>,
     /// Destination of commands that name the home of a service; `None` without gossip.
-    pub homes: Option<cluster_state::data_homes::HomeKeeper>,
+    pub homes: Option<cluster_state::data_homes::HomeManager>,
     /// Reads the container inventories of all hosts; `None` without gossip.
     pub inventories: Option<cluster_state::inventories::InventoryReader>,
     /// The problems and releases of all hosts; `None` without gossip.
     pub problems: Option<Arc<crate::cluster_problems::ProblemReader>>,
     /// Version of the drain state last written to disk.
-    pub drains_written_rx: channel::Receiver<cluster_state::drains::drains_file::Written>,
+    pub drains_written_rx: channel::Receiver<cluster_state::drains::drains_file::WriteStatus>,
     /// Gossip keys, if the agents of this cluster change them themselves.
     pub keys: Option<Arc<keys::store::KeyStore>>,
     /// The directory in which clients put the proofs that authorise key commands.
@@ -210,10 +210,10 @@ impl Api {
         snapshot: &Snapshot,
         mut services: Vec<&Arc<Service>>,
         audience: Audience,
-    ) -> Failures {
+    ) -> CheckFailures {
         services.retain(|service| service.status == Status::Unhealthy);
         let mut questions = Vec::new();
-        for service in services.into_iter().take(EVIDENCE_MAX) {
+        for service in services.into_iter().take(FAILURE_LOOKUPS_MAX) {
             let key = (service.hostname.clone(), service.id.clone());
             let failure = self.failure(snapshot, service, audience);
             questions.push(async { Some((key, failure.await?)) });
@@ -241,14 +241,14 @@ impl Api {
         let last = check
             .and_then(|check| check.last)
             .filter(|last| !last.healthy);
-        Some(last.map_or_else(|| HIDDEN.to_owned(), |last| last.summary))
+        Some(last.map_or_else(|| REDACTED.to_owned(), |last| last.summary))
     }
 
     /// Returns the error that keeps the data plane with the oldest routes from applying new ones.
-    fn plane_trouble(&self) -> Option<String> {
+    fn data_plane_error(&self) -> Option<String> {
         let reports = self.local.planes.all().into_values();
         let problems =
-            reports.filter_map(|report| Some((report.served?.routes, report.trouble?.to_string())));
+            reports.filter_map(|report| Some((report.served?.routes, report.error?.to_string())));
         problems.min().map(|(_, trouble)| trouble)
     }
 }
@@ -269,7 +269,7 @@ impl fmt::Debug for MemberCommands {
 
 /// Serves requests on `listeners`, at least one, until `shutdown`, then lets open connections finish for 5 s.
 pub async fn serve(listeners: Vec<TcpListener>, api: Api, shutdown: CancellationToken) {
-    let limits = Limits::of_this_process();
+    let limits = Limits::for_this_process();
     let tls = api.tls.clone();
     let handler = Arc::new(RequestHandler::new(api, limits.watchers, shutdown.clone()));
     let permits = Arc::new(Semaphore::new(limits.connections));
@@ -288,7 +288,7 @@ pub async fn serve(listeners: Vec<TcpListener>, api: Api, shutdown: Cancellation
             (permit, accepted) = accepted => match accepted {
                 Ok((stream, _)) => (permit, stream),
                 Err(error) => {
-                    if failure.begins(Instant::now()) {
+                    if failure.record_failure(Instant::now()) {
                         tracing::warn!(%error, remedy = "raise the limit of open files", "cannot accept an API connection");
                     }
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
@@ -296,7 +296,7 @@ pub async fn serve(listeners: Vec<TcpListener>, api: Api, shutdown: Cancellation
                 }
             },
         };
-        if let Some(failures) = failure.ends(Instant::now()) {
+        if let Some(failures) = failure.take_if_resolved(Instant::now()) {
             tracing::info!(failures, "API connections are accepted again");
         }
         if let Err(error) = set_socket_options(&stream) {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use catalog::{Protocol, Service};
-use net::connections::{Connection, InstancePort, Observer};
+use net::connections::{Connection, ConnectionObserver, InstancePort};
 use routes::View;
 use sys::task::blocking;
 use tokio::time::{Instant, sleep};
@@ -26,7 +26,7 @@ pub(super) async fn await_connections(
         ports.extend(tcp_ports(view, record));
         owners.resize(ports.len(), index);
     }
-    let observer = Arc::new(blocking(move || Observer::new(&ports)).await);
+    let observer = Arc::new(blocking(move || ConnectionObserver::new(&ports)).await);
     // Once an instance has been idle, later connections come from health checks, or from clients
     // that bypass the routes.
     let mut was_idle = vec![false; instances.len()];
@@ -64,7 +64,7 @@ fn tcp_ports(view: &View, record: &Service) -> Vec<InstancePort> {
         let announced = SocketAddr::new(Service::address_of(port)?, port.port);
         Some(InstancePort {
             id: record.id.clone(),
-            address: view.host.way_to(Protocol::Tcp, announced),
+            address: view.host.local_address_for(Protocol::Tcp, announced),
             is_relayed: port.is_private() && !is_isolated,
         })
     });

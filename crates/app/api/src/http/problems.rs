@@ -2,13 +2,13 @@
 
 use axum::http::{StatusCode, request::Parts};
 use deploy_state::{DeployEvent, DeployGoal, DeployStatus, ProjectRevision};
-use traffic::Question;
+use traffic::TrafficQuery;
 
 use super::{
     Api, MemberCommands,
     query::{Query, invalid},
     request_body::RequestBody,
-    response::{Outcome, json, reject},
+    response::{HandlerResult, json, reject},
 };
 use crate::{
     cluster_problems::ProblemReader,
@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Maximum length of a project's name, and of a commit.
-const WORD_BYTES_MAX: usize = 255;
+const IDENTIFIER_BYTES_MAX: usize = 255;
 /// The time over which the calls of new containers are counted.
 const CALLS_WINDOW_SECONDS: u64 = 60;
 const NO_LISTING: &str = "Docker did not list the project's containers";
@@ -27,9 +27,9 @@ fn reader(api: &Api) -> Option<&ProblemReader> {
     api.commands().ok()?.problems.as_deref()
 }
 
-pub(super) async fn document(api: &Api) -> String {
+pub(super) async fn response_body(api: &Api) -> String {
     match reader(api) {
-        Some(reader) => Box::pin(reader.document()).await,
+        Some(reader) => Box::pin(reader.cached_json()).await,
         None => encode(&ClusterProblems::default()),
     }
 }
@@ -42,8 +42,12 @@ pub(super) async fn metrics(api: &Api) -> String {
     deploys::render(&Box::pin(reader.own_statuses()).await)
 }
 
-pub(super) async fn deploy_status(api: &Api, project: &str, head: &Parts) -> Outcome<DeployStatus> {
-    let asks_peers = Query::of(head, &["peers"])?.flag("peers")?;
+pub(super) async fn deploy_status(
+    api: &Api,
+    project: &str,
+    head: &Parts,
+) -> HandlerResult<DeployStatus> {
+    let asks_peers = Query::parse(head, &["peers"])?.flag("peers")?;
     let Some(reader) = reader(api) else {
         return Ok(DeployStatus::default());
     };
@@ -56,7 +60,7 @@ pub(super) async fn deploy_status(api: &Api, project: &str, head: &Parts) -> Out
         // errors.
         let summary = api
             .traffic
-            .summary(&catalog, Question::new(CALLS_WINDOW_SECONDS, None))
+            .summary(&catalog, TrafficQuery::new(CALLS_WINDOW_SECONDS, None))
             .await;
         for instance in summary
             .services
@@ -75,17 +79,25 @@ pub(super) async fn deploy_status(api: &Api, project: &str, head: &Parts) -> Out
     Ok(DeployStatus { services })
 }
 
-pub(super) async fn note_event(member: &MemberCommands, project: &str, head: &Parts) -> Outcome {
-    Query::of(head, &[])?;
+pub(super) async fn record_event(
+    member: &MemberCommands,
+    project: &str,
+    head: &Parts,
+) -> HandlerResult {
+    Query::parse(head, &[])?;
     apply(member, project, vec![RequestBody::json(head).await?]).await
 }
 
 /// Records a deploy by version 0.6.0, which sends only this one request and names no services.
-pub(super) async fn note_deploy(member: &MemberCommands, project: &str, head: &Parts) -> Outcome {
-    let commit = Query::of(head, &["commit"])?
+pub(super) async fn record_legacy_deploy(
+    member: &MemberCommands,
+    project: &str,
+    head: &Parts,
+) -> HandlerResult {
+    let commit = Query::parse(head, &["commit"])?
         .get("commit")
         .map(str::to_owned);
-    require_word("commit", commit.as_deref().unwrap_or_default())?;
+    validate_identifier("commit", commit.as_deref().unwrap_or_default())?;
     let goal = DeployGoal {
         revision: Some(ProjectRevision {
             commit,
@@ -101,8 +113,8 @@ pub(super) async fn note_deploy(member: &MemberCommands, project: &str, head: &P
     .await
 }
 
-async fn apply(member: &MemberCommands, project: &str, events: Vec<DeployEvent>) -> Outcome {
-    require_word("project", project)?;
+async fn apply(member: &MemberCommands, project: &str, events: Vec<DeployEvent>) -> HandlerResult {
+    validate_identifier("project", project)?;
     let saved = match &member.problems {
         Some(reader) => Box::pin(reader.deploys.apply(project, events)).await,
         None => Some(false),
@@ -113,8 +125,8 @@ async fn apply(member: &MemberCommands, project: &str, events: Vec<DeployEvent>)
     }
 }
 
-fn require_word(name: &str, word: &str) -> Outcome<()> {
-    if word.len() > WORD_BYTES_MAX || !word.bytes().all(|byte| byte.is_ascii_graphic()) {
+fn validate_identifier(name: &str, word: &str) -> HandlerResult<()> {
+    if word.len() > IDENTIFIER_BYTES_MAX || !word.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(invalid(
             name,
             word,

@@ -7,7 +7,7 @@ use tokio::sync::Mutex;
 
 use super::{
     Api,
-    response::{Outcome, body, reject},
+    response::{HandlerResult, body, reject},
 };
 
 /// Default length of a profile, in seconds, as in Go.
@@ -19,7 +19,7 @@ const SECONDS_MAX: u64 = 120;
 pub type Profiler = Arc<Mutex<()>>;
 
 /// Records a profile and returns it, which takes as long as the profile.
-pub(super) async fn handle_profile(api: &Api, head: &Parts) -> Outcome {
+pub(super) async fn handle_profile(api: &Api, head: &Parts) -> HandlerResult {
     let Some(profiler) = &api.profiler else {
         let message = "the profiler is off; enable it with SIDECAR_PROFILER=true";
         return reject(StatusCode::NOT_FOUND, message);

@@ -9,7 +9,7 @@ use axum::{
 };
 use sys::text::values::parse_duration;
 
-use super::response::{Outcome, Rejection, reject};
+use super::response::{HandlerResult, Rejection, reject};
 
 /// The parameters of a request.
 #[derive(Debug)]
@@ -23,7 +23,7 @@ pub(super) fn invalid(name: &str, value: &str, expected: &str) -> Rejection {
 
 impl Query {
     /// Parses the query, which may contain only parameters with these names.
-    pub(super) fn of(head: &Parts, names: &[&str]) -> Outcome<Self> {
+    pub(super) fn parse(head: &Parts, names: &[&str]) -> HandlerResult<Self> {
         let pairs = extract::Query::<Vec<(String, String)>>::try_from_uri(&head.uri);
         let pairs = pairs
             .or_else(|error| reject(StatusCode::BAD_REQUEST, error))?
@@ -48,7 +48,7 @@ impl Query {
     }
 
     /// Returns a parameter that is `true` or `false`; `false` if it is missing or empty.
-    pub(super) fn flag(&self, name: &str) -> Outcome<bool> {
+    pub(super) fn flag(&self, name: &str) -> HandlerResult<bool> {
         match self.get(name) {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
@@ -62,7 +62,7 @@ impl Query {
         name: &str,
         longest: Duration,
         expected: &str,
-    ) -> Outcome<Option<Duration>> {
+    ) -> HandlerResult<Option<Duration>> {
         let Some(text) = self.get(name) else {
             return Ok(None);
         };

@@ -12,7 +12,7 @@ use axum::{
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
-use super::response::{Outcome, reject};
+use super::response::{HandlerResult, reject};
 
 /// Largest request body that is accepted.
 pub(super) const BODY_BYTES_MAX: u64 = 64 * 1024;
@@ -27,7 +27,7 @@ impl RequestBody {
         Self(Arc::new(Mutex::new(body)))
     }
 
-    pub(super) async fn json<T: DeserializeOwned>(head: &Parts) -> Outcome<T> {
+    pub(super) async fn json<T: DeserializeOwned>(head: &Parts) -> HandlerResult<T> {
         let body = head
             .extensions
             .get()

@@ -4,16 +4,16 @@
 use std::sync::Arc;
 
 use axum::http::StatusCode;
-use sys::text::counted;
+use sys::text::pluralize;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::{
     Api,
-    documents::DocumentCache,
-    response::{Outcome, StreamingResponse, body, reject},
-    streaming::{self, Reader},
-    traffic_cache::Summaries,
+    response::{HandlerResult, StreamingResponse, body, reject},
+    response_cache::ResponseCache,
+    streaming::{self, ChunkSource},
+    traffic_cache::SummaryCache,
 };
 
 /// Maximum number of concurrent explanations: each copies the catalog, and may ask the engine and other hosts.
@@ -23,37 +23,37 @@ const EXPLANATIONS_MAX: usize = 2;
 #[derive(Debug)]
 pub(super) struct RequestHandler {
     pub(super) api: Api,
-    pub(super) document_cache: Arc<DocumentCache>,
+    pub(super) document_cache: Arc<ResponseCache>,
     watchers: Arc<Semaphore>,
     watchers_max: usize,
     pub(super) explanations: Arc<Semaphore>,
-    pub(super) summaries: Summaries,
+    pub(super) summaries: SummaryCache,
     shutdown: CancellationToken,
 }
 
 impl RequestHandler {
     /// `watchers_max` limits the concurrent watchers; other requests are not counted.
     pub(super) fn new(api: Api, watchers_max: usize, shutdown: CancellationToken) -> Self {
-        let document_cache = Arc::new(DocumentCache::new(api.views_rx.clone()));
+        let document_cache = Arc::new(ResponseCache::new(api.views_rx.clone()));
         Self {
             api,
             document_cache,
             watchers: Arc::new(Semaphore::new(watchers_max)),
             watchers_max,
             explanations: Arc::new(Semaphore::new(EXPLANATIONS_MAX)),
-            summaries: Summaries::default(),
+            summaries: SummaryCache::default(),
             shutdown,
         }
     }
 
     /// Returns a streaming response of this media type, or an error if there are too many watchers.
-    pub(super) fn stream<R: Reader>(
+    pub(super) fn stream<R: ChunkSource>(
         &self,
         kind: &'static str,
         reader: impl FnOnce() -> R,
-    ) -> Outcome {
+    ) -> HandlerResult {
         let Ok(permit) = self.watchers.clone().try_acquire_owned() else {
-            let watchers = counted(self.watchers_max, "watching client");
+            let watchers = pluralize(self.watchers_max, "watching client");
             let message = format!("the limit of {watchers} is reached; try again later");
             return reject(StatusCode::SERVICE_UNAVAILABLE, message);
         };

@@ -8,7 +8,7 @@ use axum::{
 use bytes::Bytes;
 use catalog::json;
 
-use super::encoded::Content;
+use super::encoded::EncodedBody;
 
 pub(super) const JSON: &str = "application/json";
 pub(super) const PLAIN: &str = "text/plain; charset=utf-8";
@@ -22,10 +22,10 @@ pub(super) struct StreamingResponse;
 pub(super) struct Rejection(pub(super) StatusCode, pub(super) String);
 
 /// Result of a handler.
-pub(super) type Outcome<T = Response> = Result<T, Rejection>;
+pub(super) type HandlerResult<T = Response> = Result<T, Rejection>;
 
 /// Rejects a request.
-pub(super) fn reject<T>(status: StatusCode, message: impl ToString) -> Outcome<T> {
+pub(super) fn reject<T>(status: StatusCode, message: impl ToString) -> HandlerResult<T> {
     Err(Rejection(status, message.to_string()))
 }
 
@@ -80,12 +80,13 @@ pub(super) fn redirect(location: &str) -> Response {
 
 /// Returns `true` if `If-None-Match` lists this entity tag (in quotes), or its gzip variant.
 pub(super) fn has_matching_etag(head: &Parts, tag: &str) -> bool {
-    let mut cached = list(head, header::IF_NONE_MATCH).map(|tag| tag.trim_start_matches("W/"));
+    let mut cached =
+        header_values(head, header::IF_NONE_MATCH).map(|tag| tag.trim_start_matches("W/"));
     cached.any(|cached| cached == "*" || cached == tag || cached == compressed_tag(tag))
 }
 
 /// Returns the elements of a header that is a list.
-fn list(head: &Parts, name: HeaderName) -> impl Iterator<Item = &str> {
+fn header_values(head: &Parts, name: HeaderName) -> impl Iterator<Item = &str> {
     let values = head.headers.get_all(name).iter();
     let values = values.filter_map(|value| value.to_str().ok());
     values.flat_map(|list| list.split(',')).map(str::trim)
@@ -121,7 +122,7 @@ fn with_etag(response: Response, tag: &str) -> Response {
 
 /// Returns `true` if the client accepts gzip.
 pub(super) fn accepts_gzip(head: &Parts) -> bool {
-    list(head, header::ACCEPT_ENCODING).any(|coding| {
+    header_values(head, header::ACCEPT_ENCODING).any(|coding| {
         let mut parts = coding.split(';').map(str::trim);
         let name = parts.next().unwrap_or_default();
         let weight = parts.find_map(|part| part.strip_prefix("q="));
@@ -131,7 +132,7 @@ pub(super) fn accepts_gzip(head: &Parts) -> bool {
 
 /// Builds a response from a plain or gzipped JSON body, with the matching variant of `tag` if one
 /// is given.
-pub(super) fn encoded(content: Content, tag: Option<&str>) -> Response {
+pub(super) fn encoded_json(content: EncodedBody, tag: Option<&str>) -> Response {
     let mut response = json(content.bytes);
     // Go Sidecar sends no `Vary` header with its uncompressed responses.
     if content.is_gzipped || tag.is_some() {

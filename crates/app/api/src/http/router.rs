@@ -20,7 +20,7 @@ pub(super) enum ApiEndpoint {
     /// The web page, or one of its files.
     Ui(&'static ui::File),
     /// `/ui/index.html`, which redirects to the page.
-    UiByName,
+    UiIndexRedirect,
     /// Go Sidecar's text page.
     Servers,
     /// Services by name, with members.
@@ -66,21 +66,21 @@ pub(super) enum Command {
     /// Forgets a dead host, by name.
     ForgetHost(String),
     /// Sets the home of a service.
-    ChooseHome(String),
+    SetHome(String),
     /// Forgets the home of a service.
     ForgetHome(String),
     /// Acquires or renews this host's deploy lock for a service.
-    TakeTurn(String),
+    AcquireDeployLock(String),
     /// Releases this host's deploy lock for a service.
-    EndTurn(String),
+    ReleaseDeployLock(String),
     /// Takes or renews a hold, which keeps traffic from this host's new instances of a service.
     TakeHold(String),
     /// Releases the hold on a service's new instances.
     EndHold(String),
     /// Records a finished deploy of a project on this host, as version 0.6.0 reports it.
-    NoteDeploy(String),
+    RecordDeploy(String),
     /// Records one event of a project's deploy on this host.
-    NoteDeployEvent(String),
+    RecordDeployEvent(String),
     /// Drains the whole host.
     DrainHost,
     /// Undrains the whole host.
@@ -133,7 +133,7 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
     match *segments {
         [""] => get(ApiEndpoint::Home),
         ["ui"] | ["ui", ""] => read(ApiEndpoint::Ui(ui::page())),
-        ["ui", "index.html"] => read(ApiEndpoint::UiByName),
+        ["ui", "index.html"] => read(ApiEndpoint::UiIndexRedirect),
         ["ui", name] => read(ApiEndpoint::Ui(ui::file(name).ok_or(RouteError::NotFound)?)),
         ["servers"] => get(ApiEndpoint::Servers),
         ["debug", "pprof", "profile"] => get(ApiEndpoint::Profile),
@@ -155,19 +155,17 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
         }
         ["api", "v2", "hosts", name, "forget"] => post(Command::ForgetHost(decode(name)?)),
         ["api", "v2", "hosts", name, "expel"] => post(Command::Expel(decode(name)?)),
-        ["api", "v2", "homes", name] if !name.is_empty() => {
-            post(Command::ChooseHome(decode(name)?))
-        }
+        ["api", "v2", "homes", name] if !name.is_empty() => post(Command::SetHome(decode(name)?)),
         ["api", "v2", "homes", name, "forget"] => post(Command::ForgetHome(decode(name)?)),
-        ["api", "v2", "turns", name, "take"] => post(Command::TakeTurn(decode(name)?)),
-        ["api", "v2", "turns", name, "end"] => post(Command::EndTurn(decode(name)?)),
+        ["api", "v2", "turns", name, "take"] => post(Command::AcquireDeployLock(decode(name)?)),
+        ["api", "v2", "turns", name, "end"] => post(Command::ReleaseDeployLock(decode(name)?)),
         ["api", "v2", "holds", name, "take"] => post(Command::TakeHold(decode(name)?)),
         ["api", "v2", "holds", name, "end"] => post(Command::EndHold(decode(name)?)),
         ["api", "v2", "deploys", name] if !name.is_empty() => {
-            post(Command::NoteDeploy(decode(name)?))
+            post(Command::RecordDeploy(decode(name)?))
         }
         ["api", "v2", "deploys", name, "events"] if !name.is_empty() => {
-            post(Command::NoteDeployEvent(decode(name)?))
+            post(Command::RecordDeployEvent(decode(name)?))
         }
         ["api", "v2", "host", "join"] => post(Command::Join),
         ["api", "v2", "invitations"] => post(Command::Invite),
@@ -182,12 +180,12 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
             read(ApiEndpoint::V2(v2_endpoint))
         }
         ["api", "services", file] => get(one_service(file).ok_or(RouteError::NotFound)?),
-        ["api", file] if !file.is_empty() => match (method, document(file)) {
+        ["api", file] if !file.is_empty() => match (method, legacy_endpoint(file)) {
             (&Method::OPTIONS, _) => Ok(ApiEndpoint::Preflight),
             (_, Some(target)) => get(target),
             (_, None) => Err(RouteError::MethodNotAllowed),
         },
-        [file] => get(document(file).ok_or(RouteError::NotFound)?),
+        [file] => get(legacy_endpoint(file).ok_or(RouteError::NotFound)?),
         _ => Err(RouteError::NotFound),
     }
 }
@@ -204,7 +202,7 @@ fn check_method(
 }
 
 /// Resolves the endpoints that exist both below `/api` and, for old clients, at the root.
-fn document(file: &str) -> Option<ApiEndpoint> {
+fn legacy_endpoint(file: &str) -> Option<ApiEndpoint> {
     if file == "watch" {
         return Some(ApiEndpoint::Watch);
     }

@@ -85,10 +85,10 @@ fn age(when: Timestamp, now: Timestamp) -> String {
 
 #[cfg(test)]
 mod tests {
-    use catalog::Upkeep;
+    use catalog::ExpiryPolicy;
 
     use super::*;
-    use crate::http::tests::{recorded_state, vector};
+    use crate::http::tests::{recorded_body, recorded_state};
 
     fn at(text: &str) -> Timestamp {
         text.parse().unwrap()
@@ -96,7 +96,7 @@ mod tests {
 
     /// The recorded page with its hosts sorted, as Go Sidecar lists them in arbitrary order.
     fn recorded(file: &str) -> String {
-        let text = vector(file);
+        let text = recorded_body(file);
         let (head, hosts) = text
             .split_once("Cluster Hosts -------------------------\n")
             .unwrap();
@@ -145,7 +145,9 @@ mod tests {
     fn values_are_escaped_as_text() {
         let mut snapshot = Snapshot::empty("web-01", "lab");
         let name = "<script>alert('x')</script>";
-        snapshot.members.insert_mut(name.into(), Upkeep::Membership);
+        snapshot
+            .members
+            .insert_mut(name.into(), ExpiryPolicy::Membership);
         let page = page(&snapshot, Timestamp::EPOCH);
         assert!(
             page.contains("    &lt;script>alert(&#39;x&#39;)&lt;/script>\n"),

@@ -9,7 +9,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
 /// Source of the chunks of a streaming body.
-pub(super) trait Reader: Send + 'static {
+pub(super) trait ChunkSource: Send + 'static {
     /// Waits for the next chunk. `None` ends the body.
     fn next(&mut self) -> impl Future<Output = Option<Bytes>> + Send;
 }
@@ -18,7 +18,7 @@ pub(super) trait Reader: Send + 'static {
 /// requested only after the previous one was consumed. After `shutdown`, the body ends as soon as
 /// no chunk is ready.
 pub(super) fn body(
-    reader: impl Reader,
+    reader: impl ChunkSource,
     shutdown: CancellationToken,
     permit: OwnedSemaphorePermit,
 ) -> Body {

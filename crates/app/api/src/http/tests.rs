@@ -20,7 +20,8 @@ use axum::{
     http::{HeaderMap, Request, request::Parts},
 };
 use catalog::{
-    Author, Change, Now, Port, Service, Snapshot, State, Status, Timestamp, Upkeep, json,
+    Author, CatalogState, Change, ExpiryPolicy, Now, Port, Service, Snapshot, Status, Timestamp,
+    json,
 };
 use futures_util::{FutureExt as _, StreamExt as _};
 use memberlist::Member;
@@ -35,20 +36,20 @@ use tokio_util::sync::CancellationToken;
 
 use super::{request_handler::RequestHandler, *};
 use cluster_state::{
-    drains::drains_file::Written,
-    writer::{DrainOrder, DrainOutcome, DrainRequest, HostDrainRequest, RoutingRequest},
+    drains::drains_file::WriteStatus,
+    writer::{DrainOperation, DrainOutcome, DrainRequest, HostDrainRequest, RoutingRequest},
 };
 use health::{CheckEvidence, CheckStatus, Checks};
 use proxy::{
     builtin::PlaneStatus,
-    plane::{Detail, Report, Reports},
+    plane::{PlaneDetail, Report, Reports},
 };
 use routes::Routes;
 use sys::journal::{Cursor, Journal, SharedJournal};
 
 /// Returns a recorded body. The recordings are stored with the catalog's tests, which use them for
 /// its JSON.
-pub(super) fn vector(file: &str) -> String {
+pub(super) fn recorded_body(file: &str) -> String {
     let root =
         PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../base/catalog/tests/vectors/http");
     let path = root.join(file);
@@ -62,9 +63,9 @@ fn merged(records: Vec<Service>) -> Snapshot {
         wall,
         monotonic: Instant::now(),
     };
-    let mut state = State::new("web-01", "lab");
+    let mut state = CatalogState::new("web-01", "lab");
     for member in ["web-01", "web-02", "web-03"] {
-        state.member_up(member, Upkeep::Refresh, now);
+        state.member_up(member, ExpiryPolicy::Refresh, now);
     }
     for record in records {
         state.apply(record, Author::Peer, now).unwrap();
@@ -74,7 +75,7 @@ fn merged(records: Vec<Service>) -> Snapshot {
 
 /// Returns the snapshot from which a recorded state document was written.
 pub(super) fn recorded_state(file: &str) -> Snapshot {
-    let text = vector(file);
+    let text = recorded_body(file);
     let records = json::decode_state(text.as_bytes()).unwrap();
     let mut snapshot = merged(records.into_iter().map(Result::unwrap).collect());
     let document: Value = serde_json::from_str(&text).unwrap();
@@ -90,14 +91,14 @@ pub(super) fn recorded_state(file: &str) -> Snapshot {
 
 /// Returns the snapshot from which a recorded document of services was written.
 fn recorded_services(file: &str) -> Snapshot {
-    let document: Value = serde_json::from_str(&vector(file)).unwrap();
+    let document: Value = serde_json::from_str(&recorded_body(file)).unwrap();
     let lists = document["Services"].as_object().unwrap().values();
     let records = lists.flat_map(|list| list.as_array().unwrap());
     let records =
         records.map(|record| json::decode_service(record.to_string().as_bytes()).unwrap());
     let mut snapshot = merged(records.collect());
     if let Some(members) = document["ClusterMembers"].as_object() {
-        let member = |name: &String| (Arc::from(name.as_str()), Upkeep::Refresh);
+        let member = |name: &String| (Arc::from(name.as_str()), ExpiryPolicy::Refresh);
         snapshot.members = members.keys().map(member).collect();
     }
     snapshot
@@ -220,14 +221,14 @@ pub(crate) fn instance(hostname: &str, id: &str, status: Status, updated: u8) ->
             port: 32_768,
             service_port: 8080,
             ip: "10.0.0.1".into(),
-            access: catalog::Access::Public,
+            access: catalog::PortAccess::Public,
             claim_state: catalog::ClaimState::Holding,
         }]),
         updated: time,
         proxy_mode: "http".into(),
         weight: None,
         locality: None,
-        traits: catalog::Traits::default(),
+        traits: catalog::Tags::default(),
         status,
     }
 }
@@ -237,12 +238,12 @@ const SETTINGS: &str = r#"{"settings":[{"name":"SIDECAR_SEEDS","value":"10.0.0.1
     "warnings":[],"directory":"/","network":null}"#;
 
 fn api(snapshot: Snapshot) -> (Api, Agent) {
-    let (views_tx, views_rx) = watch::channel(Arc::new(View::of(snapshot)));
+    let (views_tx, views_rx) = watch::channel(Arc::new(View::from_snapshot(snapshot)));
     let (ready_tx, ready_rx) = watch::channel(Vec::new());
     let (members_tx, members_rx) = watch::channel(Arc::default());
     let (drain_tx, drain_rx) = mpsc::channel(4);
     let (routing_tx, routing_rx) = mpsc::channel(4);
-    let hosts = Arc::new(Hosts::new(views_rx.clone(), members_rx));
+    let hosts = Arc::new(HostListCache::new(views_rx.clone(), members_rx));
     let event_log = Arc::new(EventLog::starting_now());
     let changes = SharedJournal::new(Journal::new(8));
     tokio::spawn(event_log.clone().run(Cursor::new(&changes)));
@@ -254,7 +255,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
     })
     .1;
     let (host_drain_tx, host_drain_rx) = mpsc::channel(1);
-    let written = Written {
+    let written = WriteStatus {
         revision: u64::MAX,
         is_saved: true,
     };
@@ -264,7 +265,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         envoy_v1: EnvoyV1 {
             bind: "192.168.168.168".parse().unwrap(),
             use_hostnames: false,
-            entrance: net::api_entrance::ApiEntrance::new(([0, 0, 0, 0], 7777).into(), 7946),
+            entrance: net::api_alias::ApiAlias::new(([0, 0, 0, 0], 7777).into(), 7946),
         },
         routing_tx,
         traffic: traffic::ClusterTraffic::default(),
@@ -281,7 +282,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
             bind_ip: Some([192, 168, 168, 168].into()),
         },
         engine: None,
-        page: Arc::new(Page::load(None)),
+        page: Arc::new(WebUi::load(None)),
         profiler: None,
         settings: SETTINGS.into(),
         encrypted: Arc::new(|| true),

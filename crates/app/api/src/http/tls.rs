@@ -50,9 +50,9 @@ pub struct Tls {
 
 impl Tls {
     /// Returns the acceptor, and the reloader that provides its certificate.
-    pub fn new() -> (Self, Reloader) {
+    pub fn new() -> (Self, CertificateReloader) {
         let (config_tx, config_rx) = watch::channel(None);
-        (Self { config_rx }, Reloader { config_tx })
+        (Self { config_rx }, CertificateReloader { config_tx })
     }
 
     /// Performs the TLS handshake; `None` if it fails.
@@ -83,11 +83,11 @@ impl Tls {
 
 /// Reads the certificate files and provides the newest valid pair.
 #[derive(Debug)]
-pub struct Reloader {
+pub struct CertificateReloader {
     config_tx: watch::Sender<Option<Arc<ServerConfig>>>,
 }
 
-impl Reloader {
+impl CertificateReloader {
     /// Reads the files now, when they change, and on each reload.
     pub async fn follow(self, files: TlsFiles, reloads_rx: watch::Receiver<u64>) {
         let paths = [&files.certificate, &files.key];

@@ -23,7 +23,7 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Content security policy: the page may load scripts and styles from its own files and connect to its own agent,
 /// nothing else.
-pub(super) const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+pub(super) const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
     img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// Largest replacement of an embedded file, in bytes.
@@ -47,14 +47,14 @@ impl File {
 
 /// The web UI as it is served: the embedded files plus the operator's overrides.
 #[derive(Debug)]
-pub struct Page {
+pub struct WebUi {
     /// Replacements of embedded files, by file name.
     replacements: HashMap<&'static str, Bytes>,
     /// Hash of all files, computed when the UI is first requested.
     version: OnceLock<u64>,
 }
 
-impl Page {
+impl WebUi {
     /// Loads the page. Files in `directory` replace embedded files of the same name. If a file cannot be read, the
     /// error is logged and the embedded file is served.
     pub fn load(directory: Option<&Path>) -> Self {
@@ -223,14 +223,14 @@ mod tests {
 
     #[test]
     fn files_of_a_directory_replace_embedded_files() {
-        let own = Page::load(None);
+        let own = WebUi::load(None);
         let directory = tempfile::tempdir().unwrap();
-        assert_eq!(Page::load(Some(directory.path())).version(), own.version());
+        assert_eq!(WebUi::load(Some(directory.path())).version(), own.version());
         fs::write(directory.path().join("style.css"), "body { color: red }").unwrap();
         // Too large, so the embedded file is served.
         let large = OnDisk::create(directory.path().join("main.js")).unwrap();
         large.set_len(REPLACEMENT_BYTES_MAX + 1).unwrap();
-        let changed = Page::load(Some(directory.path()));
+        let changed = WebUi::load(Some(directory.path()));
         assert_eq!(
             changed.text(file("style.css").unwrap()),
             "body { color: red }"

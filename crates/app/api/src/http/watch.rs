@@ -13,13 +13,13 @@ use routes::View;
 use tokio::sync::watch;
 
 use super::{
-    documents::{DocumentCache, DocumentKind},
-    streaming::Reader,
+    response_cache::{CatalogBodyKind, ResponseCache},
+    streaming::ChunkSource,
 };
 
 pub(super) struct Watcher {
-    kind: DocumentKind,
-    document_cache: Arc<DocumentCache>,
+    kind: CatalogBodyKind,
+    document_cache: Arc<ResponseCache>,
     views_rx: watch::Receiver<Arc<View>>,
     /// Change count of the last document sent.
     sent: Option<u64>,
@@ -27,12 +27,12 @@ pub(super) struct Watcher {
 
 impl Watcher {
     /// `by_service=false` in the query selects the whole state.
-    pub(super) fn new(head: &Parts, document_cache: &Arc<DocumentCache>) -> Self {
+    pub(super) fn new(head: &Parts, document_cache: &Arc<ResponseCache>) -> Self {
         let query = head.uri.query().unwrap_or_default();
         Self {
             kind: match query.split('&').any(|pair| pair == "by_service=false") {
-                true => DocumentKind::state_for(head),
-                false => DocumentKind::ByName,
+                true => CatalogBodyKind::state_for(head),
+                false => CatalogBodyKind::ByName,
             },
             document_cache: document_cache.clone(),
             views_rx: document_cache.views_rx.clone(),
@@ -41,7 +41,7 @@ impl Watcher {
     }
 }
 
-impl Reader for Watcher {
+impl ChunkSource for Watcher {
     /// Waits for a change that the client has not received.
     async fn next(&mut self) -> Option<Bytes> {
         while self.sent == Some(self.document_cache.latest().snapshot.changes) {

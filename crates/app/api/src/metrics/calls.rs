@@ -1,13 +1,13 @@
 //! Metrics of the traffic from this host's clients, across all data planes.
 
-use super::{Metrics, MetricsText, label};
+use super::{Metrics, MetricsText, escape_label};
 
 impl Metrics {
     pub(super) fn calls(&self, text: &mut MetricsText) {
         let routes = self.views_rx.borrow().routes.clone();
         let totals = self.status.calls.totals(&routes).into_iter();
         let totals = Vec::from_iter(
-            totals.map(|(name, total)| (format!("service=\"{}\"", label(&name)), total)),
+            totals.map(|(name, total)| (format!("service=\"{}\"", escape_label(&name)), total)),
         );
         text.help("Calls from this host's clients, as `sidecar top` counts them.")
             .counter("sidecar_service_calls_total")

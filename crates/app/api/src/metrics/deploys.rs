@@ -2,7 +2,7 @@
 
 use deploy_state::ServiceStatus;
 
-use super::{MetricsText, label};
+use super::{MetricsText, escape_label};
 
 pub(crate) fn render(statuses: &[ServiceStatus]) -> String {
     let mut text = MetricsText::default();
@@ -14,7 +14,7 @@ pub(crate) fn render(statuses: &[ServiceStatus]) -> String {
             series.add(
                 format_args!(
                     "service=\"{}\",reason=\"{}\"",
-                    label(&status.qualified),
+                    escape_label(&status.qualified),
                     difference.kind
                 ),
                 1,

@@ -1,7 +1,7 @@
 //! Metrics of the xDS server.
 
 use super::{Metrics, MetricsText};
-use drivers::envoy::resources::Kind;
+use drivers::envoy::resources::ResourceType;
 
 impl Metrics {
     pub(super) fn envoy(&self, text: &mut MetricsText) {
@@ -25,7 +25,7 @@ impl Metrics {
         text.help("Streams refused because of the connection limit.")
             .counter("sidecar_envoy_streams_refused_total")
             .value(envoy.streams_refused);
-        let kinds = Kind::ALL.map(Kind::word);
+        let kinds = ResourceType::ALL.map(ResourceType::as_str);
         let kinds = kinds.map(|kind| (format!("kind=\"{kind}\""), kind));
         text.help("Current resources, by kind.")
             .gauge("sidecar_envoy_resources")

@@ -2,7 +2,7 @@
 
 use memberlist::Stats;
 
-use super::{Metrics, MetricsText, label};
+use super::{Metrics, MetricsText, escape_label};
 
 impl Metrics {
     pub(super) fn gossip(&self, text: &mut MetricsText) {
@@ -14,7 +14,7 @@ impl Metrics {
             .help("Malformed messages from the network, by kind.")
             .counter("sidecar_gossip_malformed_total");
         for (kind, count) in &stats.malformed {
-            malformed.add(format_args!("kind=\"{}\"", label(kind)), count);
+            malformed.add(format_args!("kind=\"{}\"", escape_label(kind)), count);
         }
         text.help("Local health score: 0 is healthy, 7 is the worst.")
             .gauge("sidecar_gossip_health_score")

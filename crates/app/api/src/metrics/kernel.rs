@@ -1,6 +1,6 @@
 //! Metrics of the kernel data plane.
 
-use super::{Metrics, MetricsText, UDP, label};
+use super::{Metrics, MetricsText, UDP, escape_label};
 use drivers::kernel::KernelState;
 
 impl Metrics {
@@ -38,7 +38,7 @@ impl Metrics {
         let tcp = kernel.ports.iter().map(|port| (port, ""));
         let udp = kernel.udp_ports.iter().map(|port| (port, UDP));
         let endpoints = tcp.chain(udp).flat_map(|((service_port, port), protocol)| {
-            let service = label(&port.service);
+            let service = escape_label(&port.service);
             port.endpoints.iter().map(move |endpoint| {
                 let port = format!("service_port=\"{service_port}\",service=\"{service}\"");
                 (

@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use catalog::{Service, Snapshot};
 use routes::View;
 
-use super::{MetricsText, label};
-use crate::schema::{Condition, Counts, Expected, ServiceState, ServiceSummary, by_name};
+use super::{MetricsText, escape_label};
+use crate::schema::{Condition, ConditionContext, Counts, ServiceState, ServiceSummary, by_name};
 
 /// Maximum number of services with series of their own.
 const SERVICES_MAX: usize = 2000;
@@ -18,12 +18,15 @@ pub(super) fn render(view: &View, text: &mut MetricsText) {
     let by_name = by_name(snapshot);
     text.help("Name of this host, as a label; the value is always 1.")
         .gauge("sidecar_host_info")
-        .add(format_args!("host=\"{}\"", label(&snapshot.hostname)), 1);
+        .add(
+            format_args!("host=\"{}\"", escape_label(&snapshot.hostname)),
+            1,
+        );
     let mut dead = text
         .help("1 for each dead host, until it returns or is forgotten.")
         .gauge("sidecar_host_dead");
     for host in snapshot.departed.values().filter(|host| host.is_dead()) {
-        dead.add(format_args!("host=\"{}\"", label(&host.name)), 1);
+        dead.add(format_args!("host=\"{}\"", escape_label(&host.name)), 1);
     }
     let mut services = services(snapshot, &by_name);
     let omitted = services.len().saturating_sub(SERVICES_MAX);
@@ -49,7 +52,7 @@ fn render_causes(view: &View, by_name: &ByName<'_>, text: &mut MetricsText) {
     let mut series = text
         .help("1 for each reason why a service is down or degraded, with its code in the API.")
         .gauge("sidecar_service_cause");
-    let expected = Expected::of(&view.catalog, &view.host.homes);
+    let expected = ConditionContext::new(&view.catalog, &view.host.homes);
     let faulty = by_name.iter().filter(|(_, instances)| {
         matches!(
             Condition::of(instances, &expected, false),
@@ -57,9 +60,14 @@ fn render_causes(view: &View, by_name: &ByName<'_>, text: &mut MetricsText) {
         )
     });
     for (name, instances) in faulty.take(SERVICES_MAX) {
-        for cause in ServiceSummary::of(name, instances, &view.routes, &expected).causes {
+        for cause in ServiceSummary::from_instances(name, instances, &view.routes, &expected).causes
+        {
             series.add(
-                format_args!("service=\"{}\",cause=\"{}\"", label(name), cause.code),
+                format_args!(
+                    "service=\"{}\",cause=\"{}\"",
+                    escape_label(name),
+                    cause.code
+                ),
                 1,
             );
         }
@@ -70,15 +78,23 @@ fn render_causes(view: &View, by_name: &ByName<'_>, text: &mut MetricsText) {
 fn services(snapshot: &Snapshot, by_name: &ByName<'_>) -> Vec<(String, Counts)> {
     let services = by_name
         .iter()
-        .map(|(name, instances)| (name, Counts::of(snapshot, instances.iter().copied())))
+        .map(|(name, instances)| {
+            (
+                name,
+                Counts::from_instances(snapshot, instances.iter().copied()),
+            )
+        })
         .filter(|(_, counts)| counts.state() != ServiceState::Removed);
-    let labelled = services.map(|(name, counts)| (format!("service=\"{}\"", label(name)), counts));
+    let labelled =
+        services.map(|(name, counts)| (format!("service=\"{}\"", escape_label(name)), counts));
     labelled.collect()
 }
 
 #[cfg(test)]
 pub(super) mod tests {
-    use catalog::{Author, DepartedHost, Departure, Service, State, Status, Upkeep, json};
+    use catalog::{
+        Author, CatalogState, DepartedHost, Departure, ExpiryPolicy, Service, Status, json,
+    };
 
     use super::*;
 
@@ -95,8 +111,8 @@ pub(super) mod tests {
                 ..json::decode_service(text.as_bytes()).unwrap()
             }
         };
-        let mut state = State::new("a", "lab");
-        state.member_up("a", Upkeep::Membership, now);
+        let mut state = CatalogState::new("a", "lab");
+        state.member_up("a", ExpiryPolicy::Membership, now);
         for (name, status) in services {
             state
                 .apply(record("a", name, *status), Author::Own, now)
@@ -122,7 +138,7 @@ pub(super) mod tests {
         services.push(("sick".to_owned(), Status::Unhealthy));
         services.push(("removed".to_owned(), Status::Tombstone));
         let mut text = MetricsText::default();
-        render(&View::of(cluster(&services)), &mut text);
+        render(&View::from_snapshot(cluster(&services)), &mut text);
         for line in [
             "sidecar_host_dead{host=\"b\"} 1\n",
             "sidecar_service_healthy_instances{service=\"a0\"} 1\n",

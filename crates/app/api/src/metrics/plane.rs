@@ -1,6 +1,6 @@
 //! Metrics of the built-in data plane: by ServicePort, and by endpoint.
 
-use super::{MetricsText, UDP, label};
+use super::{MetricsText, UDP, escape_label};
 use proxy::builtin::{
     BUCKET_BOUNDS_MICROS, EndpointStatus, ListenState, PlaneStatus, PortStatus, RequestStatus,
     TunnelStatus,
@@ -14,7 +14,7 @@ pub(super) fn render(plane: &PlaneStatus, text: &mut MetricsText) {
     let tcp = plane.ports.iter().map(|port| (port, ""));
     let udp = plane.udp.iter().map(|port| (port, UDP));
     let ports = tcp.chain(udp).map(|((service_port, port), protocol)| {
-        let service = label(&port.service);
+        let service = escape_label(&port.service);
         let labels = format!("service_port=\"{service_port}\",service=\"{service}\"{protocol}");
         (labels, &**port)
     });

@@ -28,13 +28,13 @@ impl Metrics {
                     process and not included.";
         text.help(help)
             .counter("process_cpu_seconds_total")
-            .value(process_stats::processor_time().as_secs_f64());
+            .value(process_stats::cpu_time().as_secs_f64());
         if let Some(memory) = process_stats::memory() {
             text.help("Resident memory of the agent, in bytes.")
                 .gauge("process_resident_memory_bytes")
                 .value(memory.resident);
         }
-        if let Some(open) = process_stats::descriptors() {
+        if let Some(open) = process_stats::open_descriptor_count() {
             text.help("Open file descriptors of the agent.")
                 .gauge("process_open_fds")
                 .value(open);

@@ -27,7 +27,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// refused connection.
 const RESOLVE_EVERY: Duration = Duration::from_secs(60);
 /// UDP errors arrive with a later send. The receiver is considered reachable after this many reports without an error.
-const REPORTS_BELIEVED: u32 = 3;
+const REPORTS_UNTIL_REACHABLE: u32 = 3;
 /// Maximum size of a datagram, as in Go Sidecar: it fits the MTU of any common network.
 const PACKET_BYTES_MAX: usize = 1400;
 
@@ -52,7 +52,7 @@ pub async fn run(
         receiver,
         resolver,
         open: None,
-        in_a_row: 0,
+        consecutive_successes: 0,
         reporter: Reporter::default(),
     };
     let mut ticks = tokio::time::interval_at(Instant::now() + PERIOD, PERIOD);
@@ -60,7 +60,7 @@ pub async fn run(
     loop {
         ticks.tick().await;
         let newest = metrics.reading();
-        let packets = packed(&lines(&last, &newest, &hostname));
+        let packets = pack_datagrams(&lines(&last, &newest, &hostname));
         last = newest;
         sender.send(&packets).await;
     }
@@ -72,7 +72,7 @@ struct Sender {
     resolver: Resolver,
     open: Option<(UdpSocket, Instant)>,
     /// Number of consecutive reports without an error.
-    in_a_row: u32,
+    consecutive_successes: u32,
     reporter: Reporter,
 }
 
@@ -82,13 +82,13 @@ impl Sender {
         let receiver = format!("{}:{}", self.receiver.0, self.receiver.1);
         match sent {
             Ok(()) => {
-                self.in_a_row += 1;
-                if self.in_a_row >= REPORTS_BELIEVED {
+                self.consecutive_successes += 1;
+                if self.consecutive_successes >= REPORTS_UNTIL_REACHABLE {
                     self.reporter.set(None);
                 }
             }
             Err(error) => {
-                self.in_a_row = 0;
+                self.consecutive_successes = 0;
                 // A refusal comes from an existing host, so the resolved address is still valid.
                 if error.kind() != io::ErrorKind::ConnectionRefused {
                     self.open = None;
@@ -235,7 +235,7 @@ fn lines(last: &Reading, newest: &Reading, hostname: &str) -> Vec<String> {
 }
 
 /// Packs the lines into as few datagrams as possible, without splitting a line.
-fn packed(lines: &[String]) -> Vec<Vec<u8>> {
+fn pack_datagrams(lines: &[String]) -> Vec<Vec<u8>> {
     let mut packets: Vec<Vec<u8>> = Vec::new();
     for line in lines {
         match packets.last_mut() {
@@ -283,7 +283,7 @@ mod tests {
         let lines: Vec<String> = (0..200)
             .map(|count| format!("sidecar.x:{count}|c\n"))
             .collect();
-        let packets = packed(&lines);
+        let packets = pack_datagrams(&lines);
         assert!(packets.len() > 1);
         assert!(
             packets

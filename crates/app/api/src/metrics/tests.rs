@@ -13,7 +13,7 @@ use discovery::{SourceName, SourceStatus, Sources};
 
 mod reference;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 struct NoState;
@@ -31,7 +31,7 @@ async fn metrics(status: LocalStatus) -> (Metrics, impl Sized) {
     config.allow_from = vec!["127.0.0.1".parse().unwrap()];
     let (gossip, events_rx) = memberlist::start(config, Arc::new(NoState)).await.unwrap();
     let metrics = Metrics {
-        views_rx: watch::channel(Arc::new(View::of(outages::tests::cluster(&[])))).1,
+        views_rx: watch::channel(Arc::new(View::from_snapshot(outages::tests::cluster(&[])))).1,
         gossip,
         counters: Arc::default(),
         status,
@@ -49,7 +49,7 @@ async fn scraped(metrics: &Metrics, expected: &str) {
         tokio::time::interval(POLL_INTERVAL),
     );
     while !metrics.render().contains(expected) {
-        assert!(started.elapsed() < PATIENCE, "{}", metrics.render());
+        assert!(started.elapsed() < TIMEOUT, "{}", metrics.render());
         polls.tick().await;
     }
 }
@@ -76,7 +76,7 @@ async fn send(from: Ipv4Addr, to: SocketAddr, request: &[u8]) {
     // The write may fail if the peer is not permitted.
     let _ = stream.write_all(request).await;
     let mut reply = Vec::new();
-    let ended = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut reply)).await;
+    let ended = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut reply)).await;
     // The connection ends with a FIN or, if data was left unread, with a reset.
     drop(ended.expect("the connection ends"));
 }

@@ -8,11 +8,11 @@ use std::{
 use object::{Object as _, ObjectSegment as _, ObjectSymbol as _, SymbolKind};
 
 /// Largest executable that is read for its function names, in bytes.
-const PROGRAM_BYTES_MAX: u64 = 1 << 30;
+const EXECUTABLE_BYTES_MAX: u64 = 1 << 30;
 
 /// An executable in memory.
 #[derive(Debug, Default)]
-pub(super) struct Image {
+pub(super) struct ExecutableImage {
     /// Path of the executable file.
     pub(super) path: String,
     /// Build ID in hexadecimal digits, by which tools find the executable with symbols; may be empty.
@@ -26,13 +26,15 @@ pub(super) struct Image {
     pub(super) functions: Vec<(u64, u64, String)>,
 }
 
-impl Image {
+impl ExecutableImage {
     /// Returns the executable of a process, and its open file.
-    pub(super) fn of(process: u32) -> io::Result<(Self, File)> {
+    pub(super) fn from_pid(process: u32) -> io::Result<(Self, File)> {
         let program = format!("/proc/{process}/exe");
         let path = fs::read_link(&program)?.display().to_string();
         let maps = fs::read_to_string(format!("/proc/{process}/maps"))?;
-        let code = maps.lines().find_map(|line| code(line, &path));
+        let code = maps
+            .lines()
+            .find_map(|line| parse_code_mapping(line, &path));
         let (start, end, offset) = code.unwrap_or_default();
         let image = Self {
             path,
@@ -50,7 +52,7 @@ impl Image {
     /// If the file cannot be read.
     pub(super) fn read_names(&mut self, file: &File) -> io::Result<()> {
         let mut bytes = Vec::new();
-        file.take(PROGRAM_BYTES_MAX).read_to_end(&mut bytes)?;
+        file.take(EXECUTABLE_BYTES_MAX).read_to_end(&mut bytes)?;
         let Ok(file) = object::File::parse(&*bytes) else {
             return Ok(());
         };
@@ -99,7 +101,7 @@ impl Image {
 }
 
 /// Parses a line of `/proc/PID/maps`; returns start, end and offset if it maps this executable's code.
-fn code(line: &str, path: &str) -> Option<(u64, u64, u64)> {
+fn parse_code_mapping(line: &str, path: &str) -> Option<(u64, u64, u64)> {
     let mut fields = line.split_whitespace();
     let (start, end) = fields.next()?.split_once('-')?;
     let is_code = fields.next()?.contains('x') && line.contains(path);
@@ -116,19 +118,19 @@ mod tests {
     fn code_mapping_is_parsed() {
         let line = "7f97-7f98 r-xp 00060000 fe:00 1003   /usr/bin/sidecar";
         let mapping = Some((0x7f97, 0x7f98, 0x60000));
-        assert_eq!(code(line, "/usr/bin/sidecar"), mapping);
-        assert_eq!(code(line, "/usr/bin/other"), None);
+        assert_eq!(parse_code_mapping(line, "/usr/bin/sidecar"), mapping);
+        assert_eq!(parse_code_mapping(line, "/usr/bin/other"), None);
         assert_eq!(
-            code(&line.replace("r-xp", "r--p"), "/usr/bin/sidecar"),
+            parse_code_mapping(&line.replace("r-xp", "r--p"), "/usr/bin/sidecar"),
             None
         );
     }
 
     #[test]
     fn addresses_between_functions_have_no_name() {
-        let image = Image {
+        let image = ExecutableImage {
             functions: vec![(10, 20, "a".into()), (30, 40, "b".into())],
-            ..Image::default()
+            ..ExecutableImage::default()
         };
         let names = [9, 10, 19, 20, 39, 40].map(|address| image.function(address));
         let names = names.each_ref().map(Option::as_deref);

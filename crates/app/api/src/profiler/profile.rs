@@ -8,7 +8,7 @@ use std::{
 
 use prost::Message;
 
-use super::{image::Image, samples::Stack};
+use super::{image::ExecutableImage, samples::Stack};
 
 /// Strings are referenced by their index in `texts`, of which the first is empty; all other IDs
 /// begin with 1.
@@ -111,10 +111,10 @@ impl Profile {
     pub(super) fn new(began: SystemTime, duration: Duration, frequency: u64) -> Self {
         let nanos = |time: Duration| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
         let mut profile = Self::default();
-        profile.text("");
+        profile.intern("");
         let mut unit = |kind, unit| Unit {
-            kind: profile.text(kind),
-            unit: profile.text(unit),
+            kind: profile.intern(kind),
+            unit: profile.intern(unit),
         };
         let (samples, time) = (unit("samples", "count"), unit("cpu", "nanoseconds"));
         profile.file.sample_types = vec![samples, time.clone()];
@@ -126,9 +126,9 @@ impl Profile {
     }
 
     /// Adds the stacks of a process.
-    pub(super) fn add(&mut self, image: &Image, stacks: &HashMap<Stack, u64>) {
+    pub(super) fn add(&mut self, image: &ExecutableImage, stacks: &HashMap<Stack, u64>) {
         let mapping = self.file.mappings.len() as u64 + 1;
-        let (file, build_id) = (self.text(&image.path), self.text(&image.build_id));
+        let (file, build_id) = (self.intern(&image.path), self.intern(&image.build_id));
         self.file.mappings.push(Mapping {
             id: mapping,
             start: image.start,
@@ -157,7 +157,7 @@ impl Profile {
         }
     }
 
-    fn location(&mut self, image: &Image, mapping: u64, address: u64) -> u64 {
+    fn location(&mut self, image: &ExecutableImage, mapping: u64, address: u64) -> u64 {
         let function = image.function(address).map(|name| self.function(&name));
         let id = self.file.locations.len() as u64 + 1;
         let is_code = (image.start..image.end).contains(&address);
@@ -172,7 +172,7 @@ impl Profile {
     }
 
     fn function(&mut self, name: &str) -> u64 {
-        let name = self.text(name);
+        let name = self.intern(name);
         *self.functions.entry(name).or_insert_with(|| {
             let id = self.file.functions.len() as u64 + 1;
             self.file.functions.push(Function {
@@ -184,7 +184,7 @@ impl Profile {
         })
     }
 
-    fn text(&mut self, text: &str) -> i64 {
+    fn intern(&mut self, text: &str) -> i64 {
         if let Some(place) = self.texts.get(text) {
             return *place;
         }
@@ -208,11 +208,11 @@ mod tests {
     fn stacks_share_locations_and_strings() {
         let mut profile = Profile::new(UNIX_EPOCH, Duration::from_secs(1), 100);
         let stacks = HashMap::from([(vec![5, 10], 3), (vec![6, 10], 1)]);
-        let image = Image {
+        let image = ExecutableImage {
             path: "/bin/a".into(),
             start: 1,
             end: 100,
-            ..Image::default()
+            ..ExecutableImage::default()
         };
         profile.add(&image, &stacks);
         let (file, texts) = (&profile.file, &profile.file.texts);

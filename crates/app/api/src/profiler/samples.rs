@@ -4,7 +4,7 @@ use std::{collections::HashMap, fs, io};
 
 use perf_event::{Builder, SampleFlag, data::Record, events::Software};
 
-use super::{FREQUENCY_HZ, ProfileError, image::Image};
+use super::{FREQUENCY_HZ, ProfileError, image::ExecutableImage};
 
 /// Size of the kernel's sample buffer per thread, in bytes.
 const BUFFER_BYTES: usize = 32 << 10;
@@ -21,7 +21,7 @@ pub(super) type Stack = Vec<u64>;
 /// Samples the threads of a process from `start` on.
 pub(super) struct Sampler {
     process: u32,
-    image: Image,
+    image: ExecutableImage,
     program: fs::File,
     threads: HashMap<i32, perf_event::Sampler>,
     stacks: HashMap<Stack, u64>,
@@ -30,7 +30,7 @@ pub(super) struct Sampler {
 impl Sampler {
     pub(super) fn start(process: u32) -> Result<Self, ProfileError> {
         let unreadable = |error| ProfileError::Unreadable(process, error);
-        let (image, program) = Image::of(process).map_err(unreadable)?;
+        let (image, program) = ExecutableImage::from_pid(process).map_err(unreadable)?;
         let mut sampler = Self {
             process,
             image,
@@ -95,7 +95,7 @@ impl Sampler {
     }
 
     /// Returns the executable, and the number of samples of each stack.
-    pub(super) fn finish(self) -> (Image, HashMap<Stack, u64>) {
+    pub(super) fn finish(self) -> (ExecutableImage, HashMap<Stack, u64>) {
         let mut image = self.image;
         if let Err(error) = image.read_names(&self.program) {
             tracing::debug!(%error, program = image.path, "cannot read the symbols for the profile");

@@ -55,7 +55,7 @@ impl Overview {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Plane {
-    #[schemars(extend("enum" = drivers::kinds::Kind::ALL.map(drivers::kinds::Kind::name)))]
+    #[schemars(extend("enum" = drivers::kinds::DataPlaneKind::ALL.map(drivers::kinds::DataPlaneKind::name)))]
     pub plane: PlaneKind,
     /// Address of the services on this host; null without a data plane.
     pub bind_ip: Option<IpAddr>,

@@ -1,7 +1,7 @@
 //! The reasons why a service is down or degraded, shared by the CLI, the web UI and the metrics. No
 //! I/O.
 
-use sys::text::at_most;
+use sys::text::format_list_up_to;
 
 use super::{Cause, CauseCode, ServiceSummary};
 
@@ -34,12 +34,12 @@ impl ServiceSummary {
             ([host], _) => add(CauseCode::DeadHost, format!("host {host} is dead")),
             _ => add(
                 CauseCode::DeadHost,
-                format!("hosts {} are dead", at_most(dead, HOSTS_MAX)),
+                format!("hosts {} are dead", format_list_up_to(dead, HOSTS_MAX)),
             ),
         }
         let copies: Vec<_> = self.second_copies.difference(&self.dead_hosts).collect();
         if !copies.is_empty() {
-            let hosts = at_most(copies, HOSTS_MAX);
+            let hosts = format_list_up_to(copies, HOSTS_MAX);
             add(
                 CauseCode::SecondCopy,
                 format!("a second copy on {hosts} gets no callers"),

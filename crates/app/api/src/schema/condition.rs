@@ -12,7 +12,7 @@ use super::{Condition, Counts, ServiceState, ServiceSummary};
 
 /// The cluster-wide state against which each service's condition is evaluated.
 #[derive(Debug)]
-pub(crate) struct Expected<'a> {
+pub(crate) struct ConditionContext<'a> {
     pub(super) snapshot: &'a Snapshot,
     pub(super) homes: &'a Homes,
     /// The (project, service) pairs that a running container of the same project may call. No proxy
@@ -21,8 +21,8 @@ pub(crate) struct Expected<'a> {
     called: BTreeSet<(&'a str, &'a str)>,
 }
 
-impl<'a> Expected<'a> {
-    pub(crate) fn of(snapshot: &'a Snapshot, homes: &'a Homes) -> Self {
+impl<'a> ConditionContext<'a> {
+    pub(crate) fn new(snapshot: &'a Snapshot, homes: &'a Homes) -> Self {
         let mut called = BTreeSet::new();
         for record in snapshot.services().filter(|record| !record.is_tombstone()) {
             if let Some(project) = record.project() {
@@ -39,10 +39,10 @@ impl<'a> Expected<'a> {
     }
 
     /// Whether the project of a removed instance still has its service, and could call it.
-    fn includes(&self, record: &Service) -> bool {
+    fn has_callers(&self, record: &Service) -> bool {
         let mut ports = record.port_list().iter();
         // A worker inherits the ports of its image, but refuses connections on them.
-        ports.any(|port| port.is_named() && !record.traits.refuses(port.port))
+        ports.any(|port| port.is_named() && !record.traits.is_refusing_port(port.port))
             && (record.name.rsplit_once('/')).is_some_and(|name| self.called.contains(&name))
     }
 }
@@ -52,7 +52,7 @@ impl Condition {
     /// the cluster's traffic statistics.
     pub(crate) fn of(
         instances: &[&Arc<Service>],
-        expected: &Expected<'_>,
+        expected: &ConditionContext<'_>,
         has_failing_calls: bool,
     ) -> Self {
         // A container without labels has the name of its image, and no port for clients.
@@ -62,9 +62,9 @@ impl Condition {
         };
         let usable = instances.iter().copied();
         let usable = usable.filter(|record| !expected.homes.excludes(record));
-        let counts = Counts::of(expected.snapshot, usable);
+        let counts = Counts::from_instances(expected.snapshot, usable);
         let is_called =
-            has_failing_calls || instances.iter().any(|record| expected.includes(record));
+            has_failing_calls || instances.iter().any(|record| expected.has_callers(record));
         Self::decide(counts, instances.iter().any(is_labelled), is_called)
     }
 

@@ -9,9 +9,9 @@ mod admissions;
 mod agent;
 mod causes;
 mod condition;
+mod events;
 mod explanation;
 mod hosts;
-mod news;
 mod problems;
 mod routing;
 mod services;
@@ -33,10 +33,10 @@ pub use traffic::{
 };
 
 pub use self::{
-    admissions::*, agent::*, explanation::*, hosts::*, news::*, problems::*, routing::*,
+    admissions::*, agent::*, events::*, explanation::*, hosts::*, problems::*, routing::*,
     services::*,
 };
-pub(crate) use self::{condition::Expected, summary::by_name};
+pub(crate) use self::{condition::ConditionContext, summary::by_name};
 
 /// Encodes a response as indented JSON, for endpoints that people also read.
 pub(crate) fn encode_indented(document: &impl serde::Serialize) -> String {

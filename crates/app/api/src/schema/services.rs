@@ -63,7 +63,7 @@ impl Counts {
     pub const HEADINGS: [&str; 5] = ["ALIVE", "UNHEALTHY", "UNKNOWN", "DRAINING", "GONE"];
 
     /// Counts instances of a snapshot.
-    pub(crate) fn of<'a>(
+    pub(crate) fn from_instances<'a>(
         snapshot: &Snapshot,
         instances: impl Iterator<Item = &'a std::sync::Arc<Service>>,
     ) -> Self {

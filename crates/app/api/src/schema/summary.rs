@@ -8,15 +8,15 @@ use std::{
 use catalog::{Protocol, Service, Snapshot};
 use routes::Routes;
 
-use super::{Condition, Counts, Expected, ServiceSummary, mode_of};
+use super::{Condition, ConditionContext, Counts, ServiceSummary, mode_of};
 
 impl ServiceSummary {
     /// Summarises a service. `instances` are all its listed instances.
-    pub(crate) fn of(
+    pub(crate) fn from_instances(
         name: &str,
         instances: &[&Arc<Service>],
         routes: &Routes,
-        expected: &Expected<'_>,
+        expected: &ConditionContext<'_>,
     ) -> Self {
         let (snapshot, homes) = (expected.snapshot, expected.homes);
         let existing = || instances.iter().filter(|record| !record.is_tombstone());
@@ -25,7 +25,7 @@ impl ServiceSummary {
         let ports = existing()
             .chain(down())
             .flat_map(|record| record.port_list());
-        let counts = Counts::of(snapshot, instances.iter().copied());
+        let counts = Counts::from_instances(snapshot, instances.iter().copied());
         let named_ports = ports.clone().filter(|port| port.is_named());
         let service_ports = ports.map(|port| port.service_port);
         let numbered = service_ports
@@ -94,7 +94,7 @@ impl ServiceSummary {
 /// Returns the listed instances of each service.
 pub(crate) fn by_name(snapshot: &Snapshot) -> BTreeMap<&str, Vec<&Arc<Service>>> {
     let mut by_name: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
-    for service in snapshot.listed() {
+    for service in snapshot.services_including_departed() {
         by_name.entry(&service.name).or_default().push(service);
     }
     by_name

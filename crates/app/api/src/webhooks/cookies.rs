@@ -6,7 +6,7 @@
 use catalog::Timestamp;
 
 /// Name of the cookie that ties requests to a backend.
-const SESSION: &str = "sidecar-session-host";
+const SESSION_COOKIE: &str = "sidecar-session-host";
 /// Maximum number of cookies, and maximum length of each in bytes.
 const COOKIES_MAX: usize = 32;
 const COOKIE_BYTES_MAX: usize = 4096;
@@ -25,7 +25,7 @@ impl Cookies {
         let now = jiff::Timestamp::from_nanosecond(now.as_unix_nanos()).unwrap_or_default();
         // A time as Go prints it, quoted because it contains spaces.
         let value = format!("\"{hostname}-{}\"", gotemplate::Time::utc(now));
-        Self(vec![(SESSION.to_owned(), value)])
+        Self(vec![(SESSION_COOKIE.to_owned(), value)])
     }
 
     /// Returns the value of the `Cookie` header.
@@ -35,7 +35,7 @@ impl Cookies {
     }
 
     /// Stores the cookie of a `Set-Cookie` header.
-    pub(super) fn keep(&mut self, set_cookie: &str) {
+    pub(super) fn store(&mut self, set_cookie: &str) {
         let mut parts = set_cookie.split(';').map(str::trim);
         let Some((name, value)) = parts.next().and_then(|pair| pair.split_once('=')) else {
             return;
@@ -68,9 +68,9 @@ mod tests {
         let mut cookies = Cookies::new("web-01", at);
         let session = "sidecar-session-host=\"web-01-2026-11-22 07:32:54.719440362 +0000 UTC\"";
         assert_eq!(cookies.header(), session);
-        cookies.keep("SRV=a1; Path=/; HttpOnly");
+        cookies.store("SRV=a1; Path=/; HttpOnly");
         assert_eq!(cookies.header(), format!("{session}; SRV=a1"));
-        cookies.keep("SRV=b2; Max-Age=60");
+        cookies.store("SRV=b2; Max-Age=60");
         assert_eq!(cookies.header(), format!("{session}; SRV=b2"));
         for odd in [
             "",
@@ -79,12 +79,12 @@ mod tests {
             "a=\u{1}",
             &format!("a={}", "x".repeat(5000)),
         ] {
-            cookies.keep(odd);
+            cookies.store(odd);
         }
-        cookies.keep("SRV=; Max-Age=0");
+        cookies.store("SRV=; Max-Age=0");
         assert_eq!(cookies.header(), session);
         for number in 0..100 {
-            cookies.keep(&format!("c{number}=x"));
+            cookies.store(&format!("c{number}=x"));
         }
         assert_eq!(cookies.0.len(), COOKIES_MAX);
     }

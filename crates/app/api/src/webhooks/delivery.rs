@@ -17,11 +17,11 @@ use catalog::{Change, Timestamp, json};
 use problem::{Problem, Reporter};
 use tracing::{info, warn};
 
-use super::{ListenerStatus, Settings, cookies::Cookies};
+use super::{ListenerStatus, WebhookSettings, cookies::Cookies};
 use crate::local_state;
 use sys::{
     backoff::Backoff,
-    journal::{Cursor, Missed},
+    journal::{Cursor, Lagged},
     log::repeated_failure::RepeatedFailure,
 };
 
@@ -44,7 +44,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_sec
 pub(super) struct Delivery {
     name: String,
     url: String,
-    settings: Arc<Settings>,
+    settings: Arc<WebhookSettings>,
     changes: Cursor<Change>,
     cookies: Cookies,
     status: ListenerStatus,
@@ -69,7 +69,7 @@ impl Drop for Delivery {
 
 impl Delivery {
     /// Subscribes to the changes from now on.
-    pub(super) fn new(name: &str, url: &str, settings: &Arc<Settings>) -> Self {
+    pub(super) fn new(name: &str, url: &str, settings: &Arc<WebhookSettings>) -> Self {
         let status = ListenerStatus::new(url);
         info!(
             listener = name,
@@ -101,7 +101,7 @@ impl Delivery {
         while let Some(next) = self.changes.next().await {
             match next {
                 Ok(change) => self.deliver(change).await,
-                Err(Missed(missed)) => self.missed(missed),
+                Err(Lagged(missed)) => self.record_missed(missed),
             }
         }
     }
@@ -122,9 +122,9 @@ impl Delivery {
                 reporter.set([problem.because(trouble).fix(remedy)]);
             }
             let quick = RETRY_DELAYS.get(failures - 1).copied();
-            tokio::time::sleep(quick.unwrap_or_else(|| backoff.next_pause())).await;
+            tokio::time::sleep(quick.unwrap_or_else(|| backoff.next_delay())).await;
             if failures >= RETRY_DELAYS.len() {
-                change = self.newest().unwrap_or(change);
+                change = self.take_newest_change().unwrap_or(change);
             }
         }
         reporter.set(None);
@@ -134,7 +134,7 @@ impl Delivery {
     }
 
     /// Returns the latest of the changes that have arrived meanwhile.
-    fn newest(&mut self) -> Option<Change> {
+    fn take_newest_change(&mut self) -> Option<Change> {
         let mut newest = None;
         while let Some(next) = self.changes.try_next() {
             match next {
@@ -143,14 +143,14 @@ impl Delivery {
                     self.status.merged += 1;
                     newest = Some(change);
                 }
-                Err(Missed(missed)) => self.missed(missed),
+                Err(Lagged(missed)) => self.record_missed(missed),
             }
         }
         newest
     }
 
-    fn missed(&mut self, missed: u64) {
-        if self.lag.begins(Instant::now()) {
+    fn record_missed(&mut self, missed: u64) {
+        if self.lag.record_failure(Instant::now()) {
             warn!(
                 listener = self.name,
                 missed, "listener is too slow: changes were merged with later ones"
@@ -164,7 +164,7 @@ impl Delivery {
     async fn post(&mut self, change: &Change) -> Result<(), String> {
         let view = self.settings.views_rx.borrow().clone();
         let snapshot = match local_state::is_local_url(&self.url, &view.host) {
-            true => Arc::new(local_state::of(&view.catalog, &view.host)),
+            true => Arc::new(local_state::for_local_client(&view.catalog, &view.host)),
             false => view.catalog.clone(),
         };
         let change = Change {
@@ -177,7 +177,7 @@ impl Delivery {
         let posted = client.post_json(&self.url, &cookie, body, REQUEST_TIMEOUT);
         let response = posted.await.map_err(|error| error.to_string())?;
         for cookie in &response.cookies {
-            self.cookies.keep(cookie);
+            self.cookies.store(cookie);
         }
         if (200..=299).contains(&response.status) {
             return Ok(());

@@ -62,7 +62,7 @@ impl ListenerStatus {
 }
 
 /// Settings and data sources of the listeners.
-pub struct Settings {
+pub struct WebhookSettings {
     /// `LISTENERS_URLS`.
     pub urls: Vec<String>,
     /// Name of this host, part of the cookie that ties a listener's requests to one backend.
@@ -81,7 +81,7 @@ pub struct Settings {
 
 /// The active listeners, each with its worker.
 pub struct Dispatcher {
-    settings: Arc<Settings>,
+    settings: Arc<WebhookSettings>,
     fixed: Listeners,
     /// URL and task by name. Dropping a task aborts it.
     workers: HashMap<String, (String, AbortOnDropHandle<()>)>,
@@ -89,7 +89,7 @@ pub struct Dispatcher {
 
 impl Dispatcher {
     /// Starts the listeners of the settings. They receive every change from now on.
-    pub fn start(settings: Settings) -> Self {
+    pub fn start(settings: WebhookSettings) -> Self {
         let mut fixed = Listeners::new();
         for url in &settings.urls {
             let mut name = format!("UrlListener({})", without_credentials(url));
@@ -145,7 +145,7 @@ impl Dispatcher {
 }
 
 /// Omits the URLs, which may contain passwords.
-impl fmt::Debug for Settings {
+impl fmt::Debug for WebhookSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Settings({} hidden)", self.urls.len())
     }

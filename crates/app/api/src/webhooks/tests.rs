@@ -11,7 +11,7 @@ use std::{
 
 use axum::http::{StatusCode, request::Parts};
 use bytes::Bytes;
-use catalog::{Author, Now, State, Status, Timestamp, Upkeep};
+use catalog::{Author, CatalogState, ExpiryPolicy, Now, Status, Timestamp};
 use tokio::{net::TcpListener, sync::mpsc, time::timeout};
 
 use super::*;
@@ -19,7 +19,7 @@ use crate::http::tests::instance;
 use discovery::listener_url;
 use net::{connector::Dialer, resolver::Resolver};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A received request.
 #[derive(Debug)]
@@ -79,14 +79,14 @@ impl Receiver {
     }
 
     async fn next(&mut self) -> Post {
-        let post = timeout(PATIENCE, self.posts_rx.recv()).await;
+        let post = timeout(TIMEOUT, self.posts_rx.recv()).await;
         post.expect("the listener receives a request").unwrap()
     }
 }
 
 /// The writer's side, and the dispatcher under test.
 struct Fixture {
-    state: State,
+    state: CatalogState,
     now: Now,
     changes: SharedJournal<Change>,
     views_tx: watch::Sender<Arc<View>>,
@@ -101,14 +101,14 @@ impl Fixture {
             wall: "2026-02-03T09:15:27Z".parse().unwrap(),
             monotonic: std::time::Instant::now(),
         };
-        let mut state = State::new("web-01", "lab");
-        state.member_up("web-01", Upkeep::Membership, now);
+        let mut state = CatalogState::new("web-01", "lab");
+        state.member_up("web-01", ExpiryPolicy::Membership, now);
         let changes = SharedJournal::new(sys::journal::Journal::new(256));
-        let view = View::of(state.snapshot().clone());
+        let view = View::from_snapshot(state.snapshot().clone());
         let (views_tx, views_rx) = watch::channel(Arc::new(view));
         let (listeners_tx, listeners_rx) = watch::channel(Listeners::new());
         let status_tx = watch::Sender::<BTreeMap<String, ListenerStatus>>::default();
-        let settings = Settings {
+        let settings = WebhookSettings {
             urls,
             hostname: "web-01".to_owned(),
             changes: changes.clone(),
@@ -137,7 +137,7 @@ impl Fixture {
                 polls.tick().await;
             }
         };
-        timeout(PATIENCE, served).await.unwrap();
+        timeout(TIMEOUT, served).await.unwrap();
         self.until(|all| all.len() == count).await;
     }
 
@@ -149,7 +149,7 @@ impl Fixture {
         let catalog::MergeOutcome::New(Some(change)) = applied else {
             panic!("{applied:?}")
         };
-        let view = Arc::new(View::of(self.state.snapshot().clone()));
+        let view = Arc::new(View::from_snapshot(self.state.snapshot().clone()));
         self.views_tx.send_replace(view);
         self.changes.send_modify(|journal| journal.push(change));
     }
@@ -158,7 +158,7 @@ impl Fixture {
     async fn until(&self, condition: impl Fn(&[&ListenerStatus]) -> bool) {
         let mut status_rx = self.status_tx.subscribe();
         let met = status_rx.wait_for(|all| condition(&Vec::from_iter(all.values())));
-        let is_met = timeout(PATIENCE, met).await.is_ok();
+        let is_met = timeout(TIMEOUT, met).await.is_ok();
         assert!(is_met, "{:?}", self.status_tx.borrow());
     }
 }

@@ -46,7 +46,7 @@ pub(crate) struct Connection {
 
 /// API endpoint of an agent, with the credentials for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct AgentEndpoint {
     /// `http` or `https`.
     pub(crate) scheme: &'static str,
     /// Host and port.
@@ -58,12 +58,12 @@ pub(crate) struct Place {
     /// Bearer token, sent with every request. It is marked as sensitive, which hides it from `Debug`.
     pub(crate) token: Option<HeaderValue>,
     /// Accepted server certificates.
-    pub(crate) trust: Trust,
+    pub(crate) trust: TlsTrust,
 }
 
 /// Accepted server certificates for TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Trust {
+pub(crate) enum TlsTrust {
     /// The system's certificate authorities.
     System,
     /// The certificate authorities in this file.
@@ -72,7 +72,7 @@ pub(crate) enum Trust {
     Certificate(PathBuf),
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for AgentEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.scheme {
             "http" => self.address.fmt(f),
@@ -81,16 +81,16 @@ impl fmt::Display for Place {
     }
 }
 
-impl Place {
+impl AgentEndpoint {
     /// Returns the endpoint of an agent on another host, without TLS and without a token.
-    pub(crate) fn at(address: Address) -> Self {
+    pub(crate) fn remote(address: Address) -> Self {
         Self {
             scheme: "http",
             address,
             chosen_by: Some("--addr"),
             others: Vec::new(),
             token: None,
-            trust: Trust::System,
+            trust: TlsTrust::System,
         }
     }
 
@@ -108,7 +108,7 @@ impl Place {
     }
 
     /// Returns the endpoint on another host with the same port, scheme and credentials.
-    pub(crate) fn on(&self, host: &str) -> Self {
+    pub(crate) fn with_host(&self, host: &str) -> Self {
         let mut place = self.clone();
         host.clone_into(&mut place.address.host);
         place
@@ -118,22 +118,22 @@ impl Place {
 impl Connection {
     /// Returns the endpoint that the flags and variables select. `agents` are the API addresses of this host's
     /// agents.
-    pub(crate) fn place(
+    pub(crate) fn endpoint(
         &self,
         environment: &BTreeMap<String, String>,
         agents: &[SocketAddr],
-    ) -> Result<Place, Error> {
+    ) -> Result<AgentEndpoint, Error> {
         let variable = |name: &str| environment.get(name).filter(|value| !value.is_empty());
         let flag = self.addr.as_ref().map(|text| ("--addr", text));
         let given = flag.or_else(|| Some(("SIDECAR_ADDR", variable("SIDECAR_ADDR")?)));
         let own_certificate = variable("SIDECAR_API_TLS_CERT").filter(|_| given.is_none());
         let (is_tls, address, others) = match given {
             Some((name, text)) => {
-                let (is_tls, address) = chosen(name, text)?;
+                let (is_tls, address) = parse_address(name, text)?;
                 (is_tls, address, Vec::new())
             }
             None => {
-                let (own, others) = own(variable("SIDECAR_HTTP_BIND"), agents)?;
+                let (own, others) = local_agent_address(variable("SIDECAR_HTTP_BIND"), agents)?;
                 let address = Address {
                     host: own.ip().to_string(),
                     port: own.port(),
@@ -157,16 +157,16 @@ impl Connection {
                 variable(TOKEN_FILE).map(|path| read_token(TOKEN_FILE, path.as_ref()))
             }
         };
-        Ok(Place {
+        Ok(AgentEndpoint {
             scheme: if is_tls { "https" } else { "http" },
             address,
             chosen_by: given.map(|(name, _)| name),
             others,
             token: token.transpose()?,
             trust: match (&self.ca, own_certificate) {
-                (Some(path), _) => Trust::Authorities(path.clone()),
-                (None, Some(path)) => Trust::Certificate(path.into()),
-                (None, None) => Trust::System,
+                (Some(path), _) => TlsTrust::Authorities(path.clone()),
+                (None, Some(path)) => TlsTrust::Certificate(path.into()),
+                (None, None) => TlsTrust::System,
             },
         })
     }
@@ -200,7 +200,7 @@ fn usable_token(name: &str, text: &str) -> Result<HeaderValue, Error> {
 }
 
 /// Parses an address such as `web-01`, `10.0.0.1:7777` or `https://web-01`, and returns whether it asks for TLS.
-fn chosen(name: &str, text: &str) -> Result<(bool, Address), Error> {
+fn parse_address(name: &str, text: &str) -> Result<(bool, Address), Error> {
     let fail = |reason: &str| {
         let expected = "expected HOST, HOST:PORT, http://HOST:PORT or https://HOST:PORT";
         let text = without_credentials(text);
@@ -236,14 +236,14 @@ fn chosen(name: &str, text: &str) -> Result<(bool, Address), Error> {
 
 /// Returns the API address of this host's agent, and those of its other agents. `SIDECAR_HTTP_BIND` takes precedence,
 /// then the default port, then the only agent there is.
-fn own(
+fn local_agent_address(
     http_bind: Option<&String>,
     agents: &[SocketAddr],
 ) -> Result<(SocketAddr, Vec<SocketAddr>), Error> {
-    let mut agents: Vec<SocketAddr> = agents.iter().copied().map(reachable).collect();
+    let mut agents: Vec<SocketAddr> = agents.iter().copied().map(connect_address).collect();
     let default = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), PORT);
     let own = match (http_bind, agents.as_slice()) {
-        (Some(text), _) => reachable(text.parse().map_err(|_| {
+        (Some(text), _) => connect_address(text.parse().map_err(|_| {
             let why = "expected IP:PORT; or set the address of the agent with --addr";
             Error::usage(format!("SIDECAR_HTTP_BIND={text:?} is not usable: {why}"))
         })?),
@@ -255,7 +255,7 @@ fn own(
 }
 
 /// Returns the address at which this host connects to a bound address.
-pub(crate) fn reachable(bound: SocketAddr) -> SocketAddr {
+pub(crate) fn connect_address(bound: SocketAddr) -> SocketAddr {
     let ip: IpAddr = match bound.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
@@ -270,12 +270,12 @@ mod tests {
 
     use super::*;
 
-    fn place(addr: Option<&str>, variables: &[(&str, &str)]) -> Result<Place, Error> {
+    fn place(addr: Option<&str>, variables: &[(&str, &str)]) -> Result<AgentEndpoint, Error> {
         let connection = Connection {
             addr: addr.map(str::to_owned),
             ..Connection::default()
         };
-        connection.place(&environment(variables), &[])
+        connection.endpoint(&environment(variables), &[])
     }
 
     fn url(addr: Option<&str>, variables: &[(&str, &str)]) -> String {
@@ -301,7 +301,7 @@ mod tests {
         let select = |bind: &str, agents: &[&str]| {
             let variables = environment(&[("SIDECAR_HTTP_BIND", bind)]);
             let agents = Vec::from_iter(agents.iter().map(|agent| agent.parse().unwrap()));
-            let place = Connection::default().place(&variables, &agents).unwrap();
+            let place = Connection::default().endpoint(&variables, &agents).unwrap();
             format!("{place} {:?}", place.others)
         };
         assert_eq!(select("", &["0.0.0.0:7070"]), "127.0.0.1:7070 []");
@@ -339,9 +339,9 @@ mod tests {
         let variables = [("SIDECAR_API_TLS_CERT", "/a.pem")];
         let local = place(None, &variables).unwrap();
         assert_eq!(local.url(""), "https://127.0.0.1:7777");
-        assert_eq!(local.trust, Trust::Certificate("/a.pem".into()));
+        assert_eq!(local.trust, TlsTrust::Certificate("/a.pem".into()));
         let remote = place(Some("https://web-02"), &variables).unwrap();
-        assert_eq!(remote.trust, Trust::System);
+        assert_eq!(remote.trust, TlsTrust::System);
     }
 
     #[test]
@@ -355,7 +355,7 @@ mod tests {
             token_file: Some(file.path().into()),
             ..Connection::default()
         };
-        let by_flag = by_flag.place(&environment(&both), &[]);
+        let by_flag = by_flag.endpoint(&environment(&both), &[]);
         for (place, expected) in [
             // The local agent needs no token.
             (place(None, &both), None),

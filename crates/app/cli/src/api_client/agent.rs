@@ -8,7 +8,7 @@ use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
 use net::{
     api_beacon,
     connector::{Deadline, DialError, Dialer},
-    http_client::{Answer, HttpClient, HttpError},
+    http_client::{HttpClient, HttpError, StreamingResponse},
     pem, percent_encoded,
     resolver::Resolver,
 };
@@ -18,27 +18,27 @@ use serde::de::DeserializeOwned;
 use sys::files::user_file;
 
 use super::{
-    address::{Connection, Place, Trust},
+    address::{AgentEndpoint, Connection, TlsTrust},
     events::Subscription,
 };
 use crate::terminal::text::printable;
 
 /// Maximum size of a response body. A response with 100,000 instances is half as large.
-const DOCUMENT_BYTES_MAX: usize = 64 * 1024 * 1024;
+const BODY_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Timeout for the connection and the response head; longer for commands that wait.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the response body.
-const DOCUMENT_WITHIN: Duration = Duration::from_secs(30);
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of bytes to read from an error response.
-const REFUSAL_BYTES_MAX: usize = 64 * 1024;
+const ERROR_BYTES_MAX: usize = 64 * 1024;
 /// Maximum size of a file with certificates, in bytes.
 const CERTIFICATES_BYTES_MAX: u64 = 4 << 20;
 
 /// API client for one agent.
 #[derive(Debug, Clone)]
-pub(crate) struct Agent {
+pub(crate) struct AgentClient {
     /// Endpoint of the agent.
-    pub(crate) place: Place,
+    pub(crate) endpoint: AgentEndpoint,
     client: HttpClient,
 }
 
@@ -50,14 +50,14 @@ enum Method {
 
 /// An agent's raw JSON response, which is expected to deserialise as `T`.
 #[derive(Debug)]
-pub(crate) struct Document<T> {
+pub(crate) struct JsonResponse<T> {
     /// The JSON as received, including keys that this version does not know.
     pub(crate) text: String,
     url: String,
     content: PhantomData<T>,
 }
 
-impl<T: DeserializeOwned> Document<T> {
+impl<T: DeserializeOwned> JsonResponse<T> {
     /// Deserialises the response.
     pub(crate) fn read(&self) -> Result<T, Error> {
         self.read_as()
@@ -79,26 +79,26 @@ impl<T: DeserializeOwned> Document<T> {
     }
 }
 
-impl Agent {
+impl AgentClient {
     /// Returns the client for the agent that the flags or the environment of this process select.
-    pub(crate) fn of(connection: &Connection) -> Result<Self, Error> {
-        Self::at(connection.place(&environment(), &api_beacon::published())?)
+    pub(crate) fn from_connection(connection: &Connection) -> Result<Self, Error> {
+        Self::new(connection.endpoint(&environment(), &api_beacon::published())?)
     }
 
-    pub(crate) fn at(place: Place) -> Result<Self, Error> {
+    pub(crate) fn new(place: AgentEndpoint) -> Result<Self, Error> {
         let resolver = Resolver::default();
         let dialer = match &place.trust {
-            Trust::System => Ok(Dialer::new(resolver)),
-            Trust::Authorities(path) => read_certificates(path)
-                .and_then(|all| Dialer::trusting(resolver, all))
+            TlsTrust::System => Ok(Dialer::new(resolver)),
+            TlsTrust::Authorities(path) => read_certificates(path)
+                .and_then(|all| Dialer::with_root_certificates(resolver, all))
                 .map_err(|reason| format!("--ca {}: {reason}", path.display())),
-            Trust::Certificate(path) => read_certificates(path)
+            TlsTrust::Certificate(path) => read_certificates(path)
                 .and_then(|mut all| Dialer::pinned(resolver, all.swap_remove(0)))
                 .map_err(|reason| format!("SIDECAR_API_TLS_CERT={}: {reason}", path.display())),
         };
         let dialer = dialer.map_err(Error::usage)?;
         Ok(Self {
-            place,
+            endpoint: place,
             client: HttpClient::new(dialer),
         })
     }
@@ -111,24 +111,24 @@ impl Agent {
             .request(path, Method::Get, after, Duration::ZERO)
             .await?;
         if response.status != 200 {
-            let problem = self.unexpected(path, "it did not return an event stream");
+            let problem = self.unexpected_response(path, "it did not return an event stream");
             return Err(problem.into());
         }
         Ok(Subscription::new(response))
     }
 
     /// Sends a GET request.
-    pub(super) async fn get<T>(&self, path: &str) -> Result<Document<T>, Error> {
-        Ok(self.document(path, self.text(path, Method::Get, Duration::ZERO).await?))
+    pub(super) async fn get<T>(&self, path: &str) -> Result<JsonResponse<T>, Error> {
+        Ok(self.json_response(path, self.text(path, Method::Get, Duration::ZERO).await?))
     }
 
     /// Sends a GET request whose timeout is extended by `patience`.
-    pub(super) async fn get_later<T>(
+    pub(super) async fn get_with_extra_time<T>(
         &self,
         path: &str,
         patience: Duration,
-    ) -> Result<Document<T>, Error> {
-        Ok(self.document(path, self.text(path, Method::Get, patience).await?))
+    ) -> Result<JsonResponse<T>, Error> {
+        Ok(self.json_response(path, self.text(path, Method::Get, patience).await?))
     }
 
     /// Sends a POST request without a body, whose timeout is extended by `patience`.
@@ -136,24 +136,24 @@ impl Agent {
         &self,
         path: &str,
         patience: Duration,
-    ) -> Result<Document<T>, Error> {
+    ) -> Result<JsonResponse<T>, Error> {
         self.post(path, None, patience).await
     }
 
-    /// Like [`Agent::command`], with a JSON body.
+    /// Like [`AgentClient::command`], with a JSON body.
     pub(super) async fn post<T>(
         &self,
         path: &str,
         json: Option<String>,
         patience: Duration,
-    ) -> Result<Document<T>, Error> {
-        Ok(self.document(path, self.text(path, Method::Post(json), patience).await?))
+    ) -> Result<JsonResponse<T>, Error> {
+        Ok(self.json_response(path, self.text(path, Method::Post(json), patience).await?))
     }
 
-    fn document<T>(&self, path: &str, text: String) -> Document<T> {
-        Document {
+    fn json_response<T>(&self, path: &str, text: String) -> JsonResponse<T> {
+        JsonResponse {
             text,
-            url: self.place.url(path),
+            url: self.endpoint.url(path),
             content: PhantomData,
         }
     }
@@ -161,8 +161,7 @@ impl Agent {
     /// Returns the body of a successful response.
     async fn text(&self, path: &str, method: Method, patience: Duration) -> Result<String, Error> {
         let response = self.request(path, method, None, patience).await?;
-        self.body(response, DOCUMENT_BYTES_MAX, DOCUMENT_WITHIN)
-            .await
+        self.body(response, BODY_BYTES_MAX, BODY_TIMEOUT).await
     }
 
     /// Sends a request. Returns the head of a successful response, or an error with the agent's
@@ -173,33 +172,38 @@ impl Agent {
         method: Method,
         last_event: Option<HeaderValue>,
         patience: Duration,
-    ) -> Result<Answer, Error> {
-        let place = &self.place;
+    ) -> Result<StreamingResponse, Error> {
+        let place = &self.endpoint;
         let mut headers = HeaderMap::new();
         headers.extend(last_event.map(|id| (HeaderName::from_static("last-event-id"), id)));
         headers.extend(place.token.clone().map(|token| (AUTHORIZATION, token)));
-        let (url, deadline) = (place.url(path), Deadline::after(ANSWER_WITHIN + patience));
+        let (url, deadline) = (
+            place.url(path),
+            Deadline::after(RESPONSE_TIMEOUT + patience),
+        );
         let client = &self.client;
         let (is_command, json) = match method {
             Method::Get => (false, None),
             Method::Post(json) => (true, json),
         };
-        let response = client.open_directly(&url, is_command, json, headers, deadline);
-        let response = response.await.map_err(|error| self.unreachable(&error))?;
+        let response = client.open_without_redirects(&url, is_command, json, headers, deadline);
+        let response = response
+            .await
+            .map_err(|error| self.unreachable_error(&error))?;
         let status = response.status;
         if (200..300).contains(&status) {
             return Ok(response);
         }
         let refusal = self
-            .body(response, REFUSAL_BYTES_MAX, ANSWER_WITHIN)
+            .body(response, ERROR_BYTES_MAX, RESPONSE_TIMEOUT)
             .await?;
-        let mut problem = match (status, message(&refusal)) {
+        let mut problem = match (status, error_message(&refusal)) {
             // The target does not exist, or does not permit the command now.
             (404 | 409, Some(reason)) if is_command => Problem::failed("agent", reason),
             (404 | 409, Some(reason)) => {
                 Problem::failed("agent", place.to_string()).because(reason)
             }
-            (404 | 409, None) => self.unexpected(path, "no such path").fix(
+            (404 | 409, None) => self.unexpected_response(path, "no such path").fix(
                 "check that this address is a sidecar agent with the same version as this command",
             ),
             (401 | 403 | 421, reason) => {
@@ -215,7 +219,7 @@ impl Agent {
             }
             (_, reason) => {
                 let reason = reason.as_deref().unwrap_or("no reason given");
-                self.unexpected(path, &format!("status {status}: {reason}"))
+                self.unexpected_response(path, &format!("status {status}: {reason}"))
             }
         };
         problem.code = match status {
@@ -226,21 +230,26 @@ impl Agent {
         Err(problem.into())
     }
 
-    async fn body(&self, head: Answer, limit: usize, time: Duration) -> Result<String, Error> {
-        let body = head.document(limit, Deadline::after(time)).await;
-        let body = body.map_err(|error| self.unreachable(&error))?;
+    async fn body(
+        &self,
+        head: StreamingResponse,
+        limit: usize,
+        time: Duration,
+    ) -> Result<String, Error> {
+        let body = head.read_body(limit, Deadline::after(time)).await;
+        let body = body.map_err(|error| self.unreachable_error(&error))?;
         Ok(String::from_utf8_lossy(&body).into_owned())
     }
 
-    fn unexpected(&self, path: &str, reason: &str) -> Problem {
-        let (place, path) = (&self.place, path.split('?').next().unwrap_or(path));
+    fn unexpected_response(&self, path: &str, reason: &str) -> Problem {
+        let (place, path) = (&self.endpoint, path.split('?').next().unwrap_or(path));
         let what = format!("the agent at {place} cannot answer {path}");
         Problem::failed("agent", what).because(reason)
     }
 
     /// Returns an error with the address, the cause and a remedy.
-    fn unreachable(&self, error: &HttpError) -> Error {
-        let refused = match self.place.chosen_by {
+    fn unreachable_error(&self, error: &HttpError) -> Error {
+        let refused = match self.endpoint.chosen_by {
             None => {
                 "start the agent (`sudo systemctl start sidecar`), or select another one with --addr HOST[:PORT]"
             }
@@ -249,7 +258,7 @@ impl Agent {
                  SIDECAR_HTTP_BIND allows remote connections"
             }
         };
-        let not_http = match self.place.scheme {
+        let not_http = match self.endpoint.scheme {
             "https" => "check that this is the agent's API port",
             _ => "check that this is the agent's API port, and add --tls if it uses TLS",
         };
@@ -265,24 +274,26 @@ impl Agent {
                 ),
                 _ => (cause.to_string(), "check the address"),
             },
-            HttpError::Late { late, .. } => (
+            HttpError::Timeout { late, .. } => (
                 late.to_string(),
                 "check that no firewall blocks the port, and that the host is not overloaded",
             ),
-            HttpError::Answer { reason, .. } => (format!("no HTTP answer ({reason})"), not_http),
+            HttpError::InvalidResponse { reason, .. } => {
+                (format!("no HTTP answer ({reason})"), not_http)
+            }
             HttpError::OtherProtocol { .. } => {
                 ("no HTTP answer (another protocol)".to_owned(), not_http)
             }
             other => (other.to_string(), "check the address"),
         };
-        let place = &self.place;
+        let place = &self.endpoint;
         let others = Vec::from_iter(place.others.iter().map(ToString::to_string));
         let remedy = match others.join(", ").as_str() {
             "" => remedy.to_owned(),
             others => format!("select an agent of this host with --addr: {others}"),
         };
         let problem = Problem::failed("agent", format!("cannot reach the agent at {place}"))
-            .coded(Code::AgentUnreachable);
+            .with_code(Code::AgentUnreachable);
         Error::new(Exit::Unreachable, problem.because(cause).fix(remedy))
     }
 }
@@ -298,7 +309,7 @@ pub(super) fn with_query(path: &str, query: &[(&str, Option<&str>)]) -> String {
 }
 
 /// Extracts the message of a JSON error response as one printable line.
-fn message(document: &str) -> Option<String> {
+fn error_message(document: &str) -> Option<String> {
     let value: serde_json::Value = sys::json::decode(document).ok()?;
     Some(printable(value.get("message")?.as_str()?))
 }
@@ -318,7 +329,7 @@ mod tests {
     #[tokio::test]
     async fn queries_and_commands_send_the_token() {
         let (mut agent, mut heads_rx) = scripted::agent(Script::json("{}")).await;
-        agent.place.token = Some(HeaderValue::from_static("Bearer s3cret"));
+        agent.endpoint.token = Some(HeaderValue::from_static("Bearer s3cret"));
         agent.get::<()>("/api/v2/hosts").await.unwrap();
         agent.command::<()>("/drain", Duration::ZERO).await.unwrap();
         for line in ["GET /api/v2/hosts HTTP/1.1\r\n", "POST /drain HTTP/1.1\r\n"] {
@@ -338,7 +349,7 @@ mod tests {
             assert_eq!(failure.exit as u8, exit, "{failure}");
             let text = failure.to_string();
             assert!(text.contains(r"no \u{1b}[31m"), "{text}");
-            assert!(text.contains(&agent.place.to_string()), "{text}");
+            assert!(text.contains(&agent.endpoint.to_string()), "{text}");
         }
         let (agent, _heads_rx) = scripted::agent(Script::status(404, "404 page not found\n")).await;
         let failure = agent.get::<()>("/x").await.unwrap_err();
@@ -357,7 +368,7 @@ mod tests {
                 .contains("check that this is the agent's API port")
         );
         // No process listens on this port.
-        agent.place.address.port = 1;
+        agent.endpoint.address.port = 1;
         let failure = agent.get::<()>("/x").await.unwrap_err();
         assert_eq!(failure.exit, Exit::Unreachable);
         assert_eq!(
@@ -371,7 +382,7 @@ mod tests {
     async fn redirects_are_not_followed_with_a_token() {
         let redirect = "HTTP/1.1 307 X\r\nlocation: /elsewhere\r\ncontent-length: 0\r\n\r\n";
         let (mut agent, mut heads_rx) = scripted::agent(Script::raw(redirect)).await;
-        agent.place.token = Some(HeaderValue::from_static("Bearer s3cret"));
+        agent.endpoint.token = Some(HeaderValue::from_static("Bearer s3cret"));
         let failure = agent.command::<()>("/x", Duration::ZERO).await.unwrap_err();
         assert!(failure.to_string().contains("it redirects to"), "{failure}");
         heads_rx.recv().await.unwrap();
@@ -401,16 +412,16 @@ mod tests {
             }
         });
         let host = "127.0.0.1".to_owned();
-        let mut place = Place::at(net::connector::Address { host, port });
+        let mut place = AgentEndpoint::remote(net::connector::Address { host, port });
         place.scheme = "https";
         let file = tempfile::NamedTempFile::new().unwrap();
-        let authorities = Trust::Authorities(file.path().into());
+        let authorities = TlsTrust::Authorities(file.path().into());
         // With a pinned certificate the server name does not matter, but any other certificate is rejected.
-        let pinned = Trust::Certificate(file.path().into());
+        let pinned = TlsTrust::Certificate(file.path().into());
         for (trust, certificate, expected) in [
             (&authorities, root, Ok("{}")),
             (&authorities, other, Err(Exit::Unreachable)),
-            (&Trust::System, root, Err(Exit::Unreachable)),
+            (&TlsTrust::System, root, Err(Exit::Unreachable)),
             (&pinned, leaf, Ok("{}")),
             (&pinned, root, Err(Exit::Unreachable)),
         ] {
@@ -418,13 +429,16 @@ mod tests {
             let pem = format!("-----BEGIN CERTIFICATE-----\n{pem}\n-----END CERTIFICATE-----\n");
             std::fs::write(&file, pem).unwrap();
             place.trust = trust.clone();
-            let response = Agent::at(place.clone()).unwrap().get::<()>("/x").await;
+            let response = AgentClient::new(place.clone())
+                .unwrap()
+                .get::<()>("/x")
+                .await;
             let body = response.as_ref().map(|document| &*document.text);
             assert_eq!(body.map_err(|failure| failure.exit), expected, "{trust:?}");
         }
         std::fs::write(&file, "nothing").unwrap();
         place.trust = authorities;
-        let failure = Agent::at(place).unwrap_err().to_string();
+        let failure = AgentClient::new(place).unwrap_err().to_string();
         assert!(failure.contains("no certificate in it"), "{failure}");
     }
 }

@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use net::http_client::Answer;
+use net::http_client::StreamingResponse;
 
 /// Read timeout of the event stream, after which the connection counts as lost: three heartbeat intervals of 15 s.
-const SILENCE_MAX: Duration = Duration::from_secs(45);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Maximum length of an event in bytes, ten times that of a list of 10,000 hosts. A longer event
 /// causes an error without waiting for its end.
 const EVENT_BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -26,30 +26,30 @@ pub(crate) struct Event {
 
 /// An open event stream.
 pub(crate) struct Subscription {
-    response: Answer,
-    events: Events,
+    response: StreamingResponse,
+    events: EventParser,
 }
 
 impl Subscription {
-    pub(crate) fn new(response: Answer) -> Self {
-        let events = Events::default();
+    pub(crate) fn new(response: StreamingResponse) -> Self {
+        let events = EventParser::default();
         Self { response, events }
     }
 
     /// Returns the events that the next bytes complete, or the reason why the stream has ended. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Vec<Event>, String> {
-        match tokio::time::timeout(SILENCE_MAX, self.response.next()).await {
-            Ok(Ok(Some(piece))) => self.events.take(&piece).map_err(|error| error.to_string()),
+        match tokio::time::timeout(IDLE_TIMEOUT, self.response.next()).await {
+            Ok(Ok(Some(piece))) => self.events.feed(&piece).map_err(|error| error.to_string()),
             Ok(Ok(None)) => Err("the agent closed it".to_owned()),
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!("no data for {} s", SILENCE_MAX.as_secs())),
+            Err(_) => Err(format!("no data for {} s", IDLE_TIMEOUT.as_secs())),
         }
     }
 }
 
 /// Parser state of a stream.
 #[derive(Debug, Default)]
-struct Events {
+struct EventParser {
     line: Vec<u8>,
     pending: Event,
 }
@@ -57,28 +57,28 @@ struct Events {
 /// An event exceeds the maximum length.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("an event is longer than {EVENT_BYTES_MAX} bytes")]
-struct TooLong;
+struct EventTooLong;
 
-impl Events {
+impl EventParser {
     /// Parses the next bytes and returns the events that they complete.
-    fn take(&mut self, bytes: &[u8]) -> Result<Vec<Event>, TooLong> {
+    fn feed(&mut self, bytes: &[u8]) -> Result<Vec<Event>, EventTooLong> {
         let mut events = Vec::new();
         for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
             self.line.extend_from_slice(piece);
             if piece.ends_with(b"\n") {
                 let line = std::mem::take(&mut self.line);
                 let line = String::from_utf8_lossy(&line);
-                events.extend(self.line_ended(line.lines().next().unwrap_or_default()));
+                events.extend(self.handle_line(line.lines().next().unwrap_or_default()));
             }
         }
         if self.line.len() + self.pending.data.len() > EVENT_BYTES_MAX {
-            return Err(TooLong);
+            return Err(EventTooLong);
         }
         Ok(events)
     }
 
     /// Handles one line. Returns the pending event if the line is empty, which ends an event.
-    fn line_ended(&mut self, line: &str) -> Option<Event> {
+    fn handle_line(&mut self, line: &str) -> Option<Event> {
         if line.is_empty() {
             let event = std::mem::take(&mut self.pending);
             return (!event.data.is_empty() || !event.name.is_empty()).then_some(event);
@@ -125,9 +125,9 @@ mod tests {
             event("", "reset", ""),
         ];
         for size in 1..STREAM.len() {
-            let mut events = Events::default();
+            let mut events = EventParser::default();
             let pieces = STREAM.as_bytes().chunks(size);
-            let parsed = Vec::from_iter(pieces.flat_map(|piece| events.take(piece).unwrap()));
+            let parsed = Vec::from_iter(pieces.flat_map(|piece| events.feed(piece).unwrap()));
             assert_eq!(parsed, wanted, "{size}");
         }
     }
@@ -138,18 +138,18 @@ mod tests {
         let longest = &*"x".repeat(EVENT_BYTES_MAX);
         for (line, data, piece) in [(longest, "", "x"), ("", longest, "data: x\n")] {
             let (line, pending) = (line.into(), event("", "", data));
-            let mut events = Events { line, pending };
-            assert_eq!(events.take(b""), Ok(Vec::new()));
-            assert_eq!(events.take(piece.as_bytes()), Err(TooLong));
+            let mut events = EventParser { line, pending };
+            assert_eq!(events.feed(b""), Ok(Vec::new()));
+            assert_eq!(events.feed(piece.as_bytes()), Err(EventTooLong));
         }
     }
 
     proptest::proptest! {
         #[test]
         fn arbitrary_bytes_never_panic(pieces in proptest::collection::vec(proptest::collection::vec(0_u8..=255, 0..40), 0..8)) {
-            let mut events = Events::default();
+            let mut events = EventParser::default();
             for piece in pieces {
-                let _ = events.take(&piece);
+                let _ = events.feed(&piece);
             }
         }
     }

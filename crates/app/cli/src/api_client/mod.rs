@@ -1,12 +1,12 @@
 //! The API client with which commands find a running agent and talk to it. Read `agent` first.
 //!
-//! Only this module knows the API's paths: `queries` and `orders` give `Agent` a method for each
+//! Only this module knows the API's paths: `queries` and `mutations` give `AgentClient` a method for each
 //! operation.
 
 pub(crate) mod address;
 pub(crate) mod agent;
 pub(crate) mod events;
-pub(crate) mod orders;
+pub(crate) mod mutations;
 pub(crate) mod queries;
 pub(crate) mod retry;
 #[cfg(target_os = "linux")]

@@ -1,5 +1,5 @@
 //! The operations that read from an agent. Those whose response a command prints as JSON return a
-//! [`Document`].
+//! [`JsonResponse`].
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -9,31 +9,31 @@ use std::{
 #[cfg(target_os = "linux")]
 use api::schema::EngineIdentity;
 use api::schema::{
-    Admissions, ClusterProblems, Explanation, Failures, History, Homes, Hosts, Instance,
+    Admissions, CheckFailures, ClusterProblems, Explanation, History, Homes, Hosts, Instance,
     InstanceDetail, InstanceStatus, Instances, Inventories, Local, Named, Overview, Proxy, Routes,
     Services, Settings, TrafficSummary, Waited,
 };
 use net::percent_encoded;
 use problem::{Error, Exit};
 use serde::{Deserialize, de::DeserializeOwned};
-use sys::text::values::print_duration;
+use sys::text::values::format_duration;
 
-use super::agent::{Agent, Document, with_query};
+use super::agent::{AgentClient, JsonResponse, with_query};
 
 /// Extra time for the agent to probe its proxy process.
-const PROBE_PATIENCE: Duration = Duration::from_secs(3);
+const PROBE_EXTRA_TIME: Duration = Duration::from_secs(3);
 /// Extra time for an explanation: the agent may wait for a permit, and query Docker or other hosts.
-const EXPLAIN_PATIENCE: Duration = Duration::from_secs(5);
+const EXPLAIN_EXTRA_TIME: Duration = Duration::from_secs(5);
 /// Extra time for traffic statistics and problems: the agent waits for hosts that do not respond.
-const TRAFFIC_PATIENCE: Duration = Duration::from_secs(15);
+const TRAFFIC_EXTRA_TIME: Duration = Duration::from_secs(15);
 /// Extra time for the agent to contact all other hosts about homes and data.
-pub(super) const HOMES_PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const HOMES_EXTRA_TIME: Duration = Duration::from_secs(60);
 /// Maximum number of unhealthy instances whose check failure is fetched.
 const FAILURES_MAX: usize = 8;
 
 /// A filter for instances; the default matches all.
 #[derive(Debug, Default)]
-pub(crate) struct Filter<'a> {
+pub(crate) struct InstanceFilter<'a> {
     pub(crate) service: Option<&'a str>,
     pub(crate) host: Option<&'a str>,
     pub(crate) status: Option<InstanceStatus>,
@@ -41,14 +41,14 @@ pub(crate) struct Filter<'a> {
 
 /// The condition to wait for; by default, that one instance is healthy and routed.
 #[derive(Debug, Default)]
-pub(crate) struct Goal<'a> {
+pub(crate) struct WaitCondition<'a> {
     pub(crate) version: Option<&'a str>,
     pub(crate) count: Option<u16>,
     /// Whether to wait until the instances get no traffic instead.
     pub(crate) is_gone: bool,
 }
 
-impl Agent {
+impl AgentClient {
     pub(crate) async fn overview(&self) -> Result<Overview, Error> {
         self.get("/api/v2/overview").await?.read()
     }
@@ -58,13 +58,13 @@ impl Agent {
     }
 
     /// Fetches the status of the agent's components.
-    pub(crate) async fn local(&self) -> Result<Local, Error> {
+    pub(crate) async fn local_status(&self) -> Result<Local, Error> {
         self.get("/api/v2/local").await?.read()
     }
 
-    /// Like [`Self::local`], but makes the agent probe its proxy process first.
-    pub(crate) async fn probed(&self) -> Result<Local, Error> {
-        self.get_later("/api/v2/local?probe=true", PROBE_PATIENCE)
+    /// Like [`Self::local_status`], but makes the agent probe its proxy process first.
+    pub(crate) async fn probed_local_status(&self) -> Result<Local, Error> {
+        self.get_with_extra_time("/api/v2/local?probe=true", PROBE_EXTRA_TIME)
             .await?
             .read()
     }
@@ -76,7 +76,10 @@ impl Agent {
 
     /// Fetches the problems of the other members; `None` if the agent is of an earlier version.
     pub(crate) async fn cluster_problems(&self) -> Result<Option<ClusterProblems>, Error> {
-        read_if_known(self.get_later("/api/v2/problems", TRAFFIC_PATIENCE).await)
+        read_if_supported(
+            self.get_with_extra_time("/api/v2/problems", TRAFFIC_EXTRA_TIME)
+                .await,
+        )
     }
 
     pub(crate) async fn proxy(&self) -> Result<Proxy, Error> {
@@ -108,29 +111,29 @@ impl Agent {
     }
 
     pub(crate) async fn hosts(&self) -> Result<Hosts, Error> {
-        self.hosts_document().await?.read()
+        self.hosts_response().await?.read()
     }
 
-    pub(crate) async fn hosts_document(&self) -> Result<Document<Hosts>, Error> {
+    pub(crate) async fn hosts_response(&self) -> Result<JsonResponse<Hosts>, Error> {
         self.get("/api/v2/hosts").await
     }
 
     pub(crate) async fn services(&self) -> Result<Services, Error> {
-        self.services_document().await?.read()
+        self.services_response().await?.read()
     }
 
-    pub(crate) async fn services_document(&self) -> Result<Document<Services>, Error> {
+    pub(crate) async fn services_response(&self) -> Result<JsonResponse<Services>, Error> {
         self.get("/api/v2/services").await
     }
 
     pub(crate) async fn instances(&self) -> Result<Instances, Error> {
-        self.instances_with(Filter::default()).await?.read()
+        self.instances_with(InstanceFilter::default()).await?.read()
     }
 
     pub(crate) async fn instances_with(
         &self,
-        filter: Filter<'_>,
-    ) -> Result<Document<Instances>, Error> {
+        filter: InstanceFilter<'_>,
+    ) -> Result<JsonResponse<Instances>, Error> {
         let query = [
             ("service", filter.service),
             ("host", filter.host),
@@ -146,8 +149,8 @@ impl Agent {
     }
 
     /// Fetches why the health checks of unhealthy instances failed, for those whose hosts respond.
-    pub(crate) async fn failures(&self, instances: &[&Instance]) -> Failures {
-        let mut failures = Failures::new();
+    pub(crate) async fn failures(&self, instances: &[&Instance]) -> CheckFailures {
+        let mut failures = CheckFailures::new();
         let unhealthy = instances.iter().filter(|instance| instance.is_unhealthy());
         for instance in unhealthy.take(FAILURES_MAX) {
             let (host, id) = (&instance.hostname, &instance.id);
@@ -160,26 +163,28 @@ impl Agent {
     }
 
     /// Looks up a name as a service and as a container on the agent's host.
-    pub(crate) async fn named(&self, name: &str) -> Result<Named, Error> {
+    pub(crate) async fn look_up_name(&self, name: &str) -> Result<Named, Error> {
         let path = format!("/api/v2/names/{}", path_segment(name));
         self.get(&path).await?.read()
     }
 
     pub(crate) async fn explanation(&self, subject: &str) -> Result<Explanation, Error> {
         let path = format!("/api/v2/explain/{}", path_segment(subject));
-        self.get_later(&path, EXPLAIN_PATIENCE).await?.read()
+        self.get_with_extra_time(&path, EXPLAIN_EXTRA_TIME)
+            .await?
+            .read()
     }
 
     /// Waits until all hosts confirm that the instances with this name or ID meet `goal`.
     pub(crate) async fn wait(
         &self,
         selector: &str,
-        goal: Goal<'_>,
+        goal: WaitCondition<'_>,
         timeout: Duration,
-    ) -> Result<Document<Waited>, Error> {
+    ) -> Result<JsonResponse<Waited>, Error> {
         let path = format!("/api/v2/wait/{}", percent_encoded(selector));
         let (time, count) = (
-            print_duration(timeout),
+            format_duration(timeout),
             goal.count.map(|count| count.to_string()),
         );
         let query = [
@@ -188,15 +193,16 @@ impl Agent {
             ("count", count.as_deref()),
             ("gone", goal.is_gone.then_some("true")),
         ];
-        self.get_later(&with_query(&path, &query), timeout).await
+        self.get_with_extra_time(&with_query(&path, &query), timeout)
+            .await
     }
 
     pub(crate) async fn history(
         &self,
         since: Duration,
         service: Option<&str>,
-    ) -> Result<Document<History>, Error> {
-        let since = print_duration(since);
+    ) -> Result<JsonResponse<History>, Error> {
+        let since = format_duration(since);
         let query = [("since", Some(&*since)), ("service", service)];
         self.get(&with_query("/api/v2/history", &query)).await
     }
@@ -206,17 +212,17 @@ impl Agent {
         window: &str,
         service: Option<&str>,
     ) -> Result<TrafficSummary, Error> {
-        self.traffic_document(window, service).await?.read()
+        self.traffic_response(window, service).await?.read()
     }
 
-    pub(crate) async fn traffic_document(
+    pub(crate) async fn traffic_response(
         &self,
         window: &str,
         service: Option<&str>,
-    ) -> Result<Document<TrafficSummary>, Error> {
+    ) -> Result<JsonResponse<TrafficSummary>, Error> {
         let query = [("window", Some(window)), ("service", service)];
         let path = with_query("/api/v2/traffic", &query);
-        self.get_later(&path, TRAFFIC_PATIENCE).await
+        self.get_with_extra_time(&path, TRAFFIC_EXTRA_TIME).await
     }
 
     /// Fetches the traffic of the last minute, without extra time for hosts that do not respond.
@@ -230,14 +236,14 @@ impl Agent {
     /// also checks whether each home host responds.
     pub(crate) async fn homes(&self, probes: bool) -> Result<Option<Homes>, Error> {
         let path = format!("/api/v2/homes?probe={probes}");
-        read_if_known(self.get_later(&path, HOMES_PATIENCE).await)
+        read_if_supported(self.get_with_extra_time(&path, HOMES_EXTRA_TIME).await)
     }
 
     /// Fetches each host's inventory of a project's data; `None` if the agent is of an earlier
     /// version.
     pub(crate) async fn inventories(&self, project: &str) -> Result<Option<Inventories>, Error> {
         let path = format!("/api/v2/inventories/{}", percent_encoded(project));
-        read_if_known(self.get_later(&path, HOMES_PATIENCE).await)
+        read_if_supported(self.get_with_extra_time(&path, HOMES_EXTRA_TIME).await)
     }
 }
 
@@ -247,8 +253,8 @@ pub fn watch_url(address: SocketAddr) -> String {
 }
 
 /// Reads a response; `None` if the agent's version lacks the path.
-fn read_if_known<T: DeserializeOwned>(
-    response: Result<Document<T>, Error>,
+fn read_if_supported<T: DeserializeOwned>(
+    response: Result<JsonResponse<T>, Error>,
 ) -> Result<Option<T>, Error> {
     match response {
         Err(failure) if failure.exit == Exit::No => Ok(None),

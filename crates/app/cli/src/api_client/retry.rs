@@ -6,14 +6,14 @@ use tokio::time::{Instant, sleep};
 
 /// The retry policy for a request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Retry {
+pub(crate) struct RetryPolicy {
     /// Time after which an error is final. An attempt is never cut short.
     pub(crate) within: Duration,
     /// Delay between two attempts.
     pub(crate) interval: Duration,
 }
 
-impl Retry {
+impl RetryPolicy {
     /// Retries `attempt` until the deadline, as long as `is_passing` considers its error transient.
     /// Returns the last result.
     pub(crate) async fn run<T, E>(
@@ -38,7 +38,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn attempts_end_with_a_success_a_lasting_error_or_the_time() {
-        let retry = Retry {
+        let retry = RetryPolicy {
             within: Duration::from_secs(3),
             interval: Duration::from_secs(1),
         };

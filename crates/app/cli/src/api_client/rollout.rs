@@ -4,31 +4,31 @@ use std::{collections::BTreeSet, time::Duration};
 
 use api::schema::{Commanded, DeployNoted, Hold, Instance, Turn, Waited, encode};
 use catalog::Status;
-use compose::deploy::effects::{self, Calls, Check};
+use compose::deploy::effects::{self, AgentCheck, InstanceCallStats};
 use deploy_state::{DeployEvent, DeployStatus, ServiceStatus};
 use net::percent_encoded;
 use problem::Error;
 
 use super::agent::with_query;
 use crate::api_client::{
-    agent::Agent,
-    orders::{DrainAction, DrainTimes},
-    queries::{Filter, Goal},
+    agent::AgentClient,
+    mutations::{DrainAction, DrainTimes},
+    queries::{InstanceFilter, WaitCondition},
 };
 
 /// Extra time for the agent to ask the hosts that grant the deploy lock.
-const TURN_PATIENCE: Duration = Duration::from_secs(30);
+const LOCK_EXTRA_TIME: Duration = Duration::from_secs(30);
 /// Extra time for the agent to query Docker, and then all hosts for their traffic statistics.
-const ENGINE_PATIENCE: Duration = Duration::from_secs(15);
+const DOCKER_EXTRA_TIME: Duration = Duration::from_secs(15);
 
-impl Agent {
+impl AgentClient {
     pub(crate) async fn note_deploy(
         &self,
         project: &str,
         event: &DeployEvent,
     ) -> Result<(), Error> {
         let path = format!("/api/v2/deploys/{}/events", percent_encoded(project));
-        self.post::<DeployNoted>(&path, Some(encode(event)), ENGINE_PATIENCE)
+        self.post::<DeployNoted>(&path, Some(encode(event)), DOCKER_EXTRA_TIME)
             .await
             .map(drop)
     }
@@ -40,7 +40,7 @@ impl Agent {
         commit: Option<&str>,
     ) -> Result<(), Error> {
         let path = format!("/api/v2/deploys/{}", percent_encoded(project));
-        self.command::<DeployNoted>(&with_query(&path, &[("commit", commit)]), ENGINE_PATIENCE)
+        self.command::<DeployNoted>(&with_query(&path, &[("commit", commit)]), DOCKER_EXTRA_TIME)
             .await
             .map(drop)
     }
@@ -55,41 +55,41 @@ impl Agent {
             percent_encoded(project)
         );
         Ok(self
-            .get_later::<DeployStatus>(&path, ENGINE_PATIENCE)
+            .get_with_extra_time::<DeployStatus>(&path, DOCKER_EXTRA_TIME)
             .await?
             .read()?
             .services)
     }
 }
 
-pub(crate) struct LocalAgent<'a> {
-    pub(crate) api: &'a Agent,
+pub(crate) struct RolloutAgent<'a> {
+    pub(crate) api: &'a AgentClient,
     pub(crate) hostname: &'a str,
 }
 
-impl effects::Agent for LocalAgent<'_> {
+impl effects::Agent for RolloutAgent<'_> {
     async fn instances(&self, service: &str) -> Result<Vec<Instance>, Error> {
-        let filter = Filter {
+        let filter = InstanceFilter {
             service: Some(service),
-            ..Filter::default()
+            ..InstanceFilter::default()
         };
         Ok(self.api.instances_with(filter).await?.read()?.instances)
     }
 
-    async fn check(&self, id: &str) -> Result<Check, Error> {
+    async fn check(&self, id: &str) -> Result<AgentCheck, Error> {
         Ok(match self.api.instance(self.hostname, id).await?.check {
-            Some(check) if check.status == Status::Alive => Check::Passes,
+            Some(check) if check.status == Status::Alive => AgentCheck::Passes,
             Some(check) => check
                 .last
-                .map_or(Check::NoResult, |last| Check::Fails(last.summary)),
-            None => Check::NoResult,
+                .map_or(AgentCheck::NoResult, |last| AgentCheck::Fails(last.summary)),
+            None => AgentCheck::NoResult,
         })
     }
 
-    async fn calls(&self, service: &str) -> Result<Vec<Calls>, Error> {
+    async fn calls(&self, service: &str) -> Result<Vec<InstanceCallStats>, Error> {
         let services = self.api.recent_traffic(service).await?.services;
         let instances = services.into_iter().flat_map(|service| service.instances);
-        let calls = instances.map(|instance| Calls {
+        let calls = instances.map(|instance| InstanceCallStats {
             id: instance.id,
             total: instance.total,
             errors: instance.errors,
@@ -130,7 +130,10 @@ impl effects::Agent for LocalAgent<'_> {
     }
 
     async fn wait(&self, id: &str, timeout: Duration) -> Result<Waited, Error> {
-        self.api.wait(id, Goal::default(), timeout).await?.read()
+        self.api
+            .wait(id, WaitCondition::default(), timeout)
+            .await?
+            .read()
     }
 
     async fn hold(&self, service: &str, except: &[&str]) -> Result<(), Error> {
@@ -146,7 +149,7 @@ impl effects::Agent for LocalAgent<'_> {
         Ok(())
     }
 
-    async fn note(&self, project: &str, event: &DeployEvent) -> Result<(), Error> {
+    async fn report_event(&self, project: &str, event: &DeployEvent) -> Result<(), Error> {
         self.api.note_deploy(project, event).await
     }
 
@@ -156,7 +159,7 @@ impl effects::Agent for LocalAgent<'_> {
 
     async fn acquire_lock(&self, service: &str) -> Result<Turn, Error> {
         let path = format!("/api/v2/turns/{}/take", percent_encoded(service));
-        self.api.command(&path, TURN_PATIENCE).await?.read()
+        self.api.command(&path, LOCK_EXTRA_TIME).await?.read()
     }
 
     async fn release_lock(&self, service: &str) -> Result<(), Error> {

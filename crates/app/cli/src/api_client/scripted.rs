@@ -8,7 +8,7 @@ use tokio::{
     sync::mpsc,
 };
 
-use super::{address::Connection, agent::Agent};
+use super::{address::Connection, agent::AgentClient};
 
 /// Scripted responses by path, without the query, and one for all other paths.
 #[derive(Debug, Clone, Default)]
@@ -54,15 +54,15 @@ fn response(status: u16, body: &str) -> String {
 }
 
 /// Returns the options that select the agent.
-pub(crate) fn connection(agent: &Agent) -> Connection {
+pub(crate) fn connection(agent: &AgentClient) -> Connection {
     let mut connection = Connection::default();
-    connection.addr = Some(agent.place.address.to_string());
+    connection.addr = Some(agent.endpoint.address.to_string());
     connection
 }
 
 /// Starts the server. Returns a client for it, and the heads of the requests that it receives. For other paths it
 /// responds like an agent that does not know the instance.
-pub(crate) async fn agent(script: Script) -> (Agent, mpsc::UnboundedReceiver<String>) {
+pub(crate) async fn agent(script: Script) -> (AgentClient, mpsc::UnboundedReceiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let http_bind = listener.local_addr().unwrap().to_string();
     let (heads_tx, heads_rx) = mpsc::unbounded_channel();
@@ -86,6 +86,6 @@ pub(crate) async fn agent(script: Script) -> (Agent, mpsc::UnboundedReceiver<Str
         }
     });
     let variables = config::testing::environment(&[("SIDECAR_HTTP_BIND", &http_bind)]);
-    let place = Connection::default().place(&variables, &[]).unwrap();
-    (Agent::at(place).unwrap(), heads_rx)
+    let place = Connection::default().endpoint(&variables, &[]).unwrap();
+    (AgentClient::new(place).unwrap(), heads_rx)
 }

@@ -8,30 +8,30 @@ use std::{
 
 use api::schema::{self, Setting};
 use config::{
-    AgentFlags, Config, ConfigError, Flags, HIDDEN, Purpose, UserDirectories, environment, print,
-    user_directories,
+    AgentFlags, Config, ConfigError, Flags, HIDDEN, ResolvePurpose, UserDirectories, environment,
+    print, user_directories,
     variables::{BIND_PORT, HAPROXY_DIR, STATE_DIR, is_setting},
 };
 use keys::key_file::GossipKeys;
 use net::api_beacon;
 use serde::{Deserialize, Serialize};
-use sys::programs::command::SECRETS;
+use sys::subprocess::command::SECRET_VARIABLES;
 
-use super::{address::Connection, agent::Agent};
+use super::{address::Connection, agent::AgentClient};
 use crate::terminal::text::printable;
 
 /// The settings that a running agent reports.
 #[derive(Debug, Clone, Deserialize)]
-pub(crate) struct Settings(pub(crate) schema::Settings);
+pub(crate) struct AgentSettings(pub(crate) schema::Settings);
 
-impl Settings {
+impl AgentSettings {
     /// Fetches the settings; `None` for an older agent, which does not publish them.
-    pub(crate) async fn of(agent: &Agent) -> Option<Self> {
+    pub(crate) async fn fetch(agent: &AgentClient) -> Option<Self> {
         agent.settings().await.ok().map(Self)
     }
 
     /// Returns whether the agent runs in another network namespace than this process.
-    pub(crate) fn is_of_another_network(&self) -> bool {
+    pub(crate) fn is_in_other_netns(&self) -> bool {
         match (&self.0.network, print::network_namespace()) {
             (Some(theirs), Some(ours)) => *theirs != ours,
             _ => false,
@@ -52,7 +52,7 @@ impl Settings {
         let has_hidden_token = self.value("SIDECAR_API_TOKEN") == Some(HIDDEN);
         for setting in &self.0.settings {
             let name = &setting.name;
-            let is_hidden = SECRETS.contains(&name.as_str())
+            let is_hidden = SECRET_VARIABLES.contains(&name.as_str())
                 || (has_hidden_token && name == "SIDECAR_API_TOKEN_READS");
             if setting.source != "default" && !is_hidden {
                 variables.insert(name.clone(), setting.value.clone());
@@ -61,7 +61,7 @@ impl Settings {
         // The default node name is the name of the agent's host.
         let hostname = self.value("SIDECAR_NODE_NAME").unwrap_or_default();
         let mut config =
-            Config::resolve_for(Purpose::Keyless, &Flags::new(), &variables, hostname)?;
+            Config::resolve_for(ResolvePurpose::Keyless, &Flags::new(), &variables, hostname)?;
         config.static_file = self.absolute(&config.static_file);
         if let GossipKeys::File(path) = &mut config.gossip_security.keys {
             *path = self.absolute(path);
@@ -107,7 +107,7 @@ impl Settings {
 
 /// Comparison of the running agent of this host with a configuration.
 #[derive(Debug, Serialize)]
-pub(crate) struct Comparison {
+pub(crate) struct SettingsComparison {
     /// Address of the agent.
     agent: String,
     /// Settings of the agent with different values.
@@ -118,7 +118,7 @@ pub(crate) struct Comparison {
 #[derive(Debug)]
 pub(crate) struct LocalAgent {
     address: String,
-    settings: Settings,
+    settings: AgentSettings,
 }
 
 impl LocalAgent {
@@ -131,18 +131,18 @@ impl LocalAgent {
         if agents.len() == 1 {
             variables.remove("SIDECAR_HTTP_BIND");
         }
-        let place = Connection::default().place(&variables, &agents).ok()?;
-        let agent = Agent::at(place).ok()?;
+        let place = Connection::default().endpoint(&variables, &agents).ok()?;
+        let agent = AgentClient::new(place).ok()?;
         Some(Self {
-            settings: Settings::of(&agent).await?,
-            address: agent.place.to_string(),
+            settings: AgentSettings::fetch(&agent).await?,
+            address: agent.endpoint.to_string(),
         })
     }
 
     /// Returns the configuration of this process. Its default directories are those of the agent, which may have another
     /// user, unless it is meant for a second agent at another gossip port.
     pub(crate) fn resolve(&self, flags: &AgentFlags) -> Result<Config, Vec<ConfigError>> {
-        let config = flags.resolve_in(Purpose::Agent, &self.settings.user_directories());
+        let config = flags.resolve_in(ResolvePurpose::Agent, &self.settings.user_directories());
         let port = self.settings.value(BIND_PORT.name());
         let port = port.and_then(|port| port.parse().ok());
         match config {
@@ -151,8 +151,8 @@ impl LocalAgent {
         }
     }
 
-    pub(crate) fn compare(&self, config: &Config) -> Comparison {
-        Comparison {
+    pub(crate) fn compare(&self, config: &Config) -> SettingsComparison {
+        SettingsComparison {
             agent: self.address.clone(),
             differing: self
                 .settings
@@ -164,7 +164,7 @@ impl LocalAgent {
     }
 }
 
-impl Comparison {
+impl SettingsComparison {
     /// Returns one line per difference, below a title.
     pub(crate) fn lines(&self) -> Vec<String> {
         let verdict = match self.differing.as_slice() {
@@ -188,10 +188,10 @@ pub(crate) mod tests {
 
     /// Returns the `/api/v2/settings` response of an agent with these variables.
     pub(crate) fn document(variables: &[(&str, &str)]) -> String {
-        print::document(&config(variables))
+        print::settings_response(&config(variables))
     }
 
-    fn settings(variables: &[(&str, &str)]) -> Settings {
+    fn settings(variables: &[(&str, &str)]) -> AgentSettings {
         serde_json::from_str(&document(variables)).unwrap()
     }
 
@@ -217,7 +217,7 @@ pub(crate) mod tests {
         assert_eq!(restored.proxy.name(), "haproxy");
         assert_eq!(restored.bind_ip.to_string(), "10.0.0.9");
         assert!(restored.static_file.is_absolute());
-        assert!(!published.is_of_another_network());
+        assert!(!published.is_in_other_netns());
     }
 
     #[test]

@@ -2,19 +2,19 @@
 
 use api::schema::Overview;
 
-use crate::terminal::output::tell;
+use crate::terminal::output::print_message;
 
 /// Prints a warning on standard error if the agent's catalog may be stale.
 pub(crate) fn warn(overview: &Overview) {
-    if let Some(stale) = overview.status.staleness() {
-        tell(&stale.to_string());
+    if let Some(stale) = overview.status.staleness_warning() {
+        print_message(&stale.to_string());
     }
 }
 
 /// Adds `"stale":true` to a non-empty JSON object if the catalog may be stale, because scripts do
 /// not read standard error.
-pub(crate) fn marked(document: &str, overview: &Overview) -> String {
-    match overview.status.staleness() {
+pub(crate) fn mark_if_stale(document: &str, overview: &Overview) -> String {
+    match overview.status.staleness_warning() {
         Some(_) => document.replacen('{', r#"{"stale":true,"#, 1),
         None => document.to_owned(),
     }

@@ -9,8 +9,8 @@
 use api::schema::{Container, Named};
 use api_types::selection::{FULL_ID_CHARS, SHORT_ID_CHARS, short_id};
 
-use super::agent::Agent;
-use crate::terminal::output::tell;
+use super::agent::AgentClient;
+use crate::terminal::output::print_message;
 
 /// Hint for an argument that matches nothing.
 pub(crate) const ONLY_LOCAL_NAMES: &str =
@@ -26,21 +26,21 @@ pub(crate) struct Subject<'a> {
 impl<'a> Subject<'a> {
     /// Resolves an argument, and tells the user if it is ambiguous, or if containers cannot be
     /// looked up.
-    pub(crate) async fn of(agent: &Agent, word: &'a str) -> Self {
+    pub(crate) async fn resolve(agent: &AgentClient, word: &'a str) -> Self {
         let subject = Self::look_up(agent, word).await;
         if let Some(notice) = subject.notice() {
-            tell(&notice);
+            print_message(&notice);
         }
         subject
     }
 
-    /// Like [`Self::of`], but prints no message.
-    pub(crate) async fn look_up(agent: &Agent, word: &'a str) -> Self {
+    /// Like [`Self::resolve`], but prints no message.
+    pub(crate) async fn look_up(agent: &AgentClient, word: &'a str) -> Self {
         let mut named = Named::default();
         if !is_id(word) && word.parse::<u16>().is_err() {
             // Ignore errors: an older agent cannot look up containers, and the command's own
             // request reports other failures.
-            named = agent.named(word).await.unwrap_or_default();
+            named = agent.look_up_name(word).await.unwrap_or_default();
         }
         Self { word, named }
     }
@@ -50,11 +50,12 @@ impl<'a> Subject<'a> {
         // The service of a container that has just started may not be announced yet.
         let is_service =
             |container: &Container| self.named.instances > 0 || container.service == self.word;
-        self.namesake().filter(|container| !is_service(container))
+        self.container_with_name()
+            .filter(|container| !is_service(container))
     }
 
     /// Returns the container with this name, even if the argument selects a service.
-    pub(crate) fn namesake(&self) -> Option<&Container> {
+    pub(crate) fn container_with_name(&self) -> Option<&Container> {
         self.named.container.as_ref()
     }
 
@@ -66,7 +67,7 @@ impl<'a> Subject<'a> {
 
     /// Whether no service and no container has this name yet.
     pub(crate) fn is_unknown_name(&self) -> bool {
-        !is_id(self.word) && self.named.instances == 0 && self.namesake().is_none()
+        !is_id(self.word) && self.named.instances == 0 && self.container_with_name().is_none()
     }
 
     /// Returns a service name, or an instance ID or a prefix of one.
@@ -99,7 +100,7 @@ impl<'a> Subject<'a> {
                 "cannot tell whether {word:?} is the name of a container: {trouble}"
             ));
         }
-        let Container { id, service, .. } = self.namesake()?;
+        let Container { id, service, .. } = self.container_with_name()?;
         (is_service && service != word).then(|| {
             format!(
                 "{word:?} is both a service and a container, so the service is used; for the \

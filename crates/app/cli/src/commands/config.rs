@@ -1,16 +1,15 @@
 //! `sidecar config`: prints the settings of its shell or, if that has none, those of the service.
 
 use config::{
-    AgentFlags, Config, ConfigError,
+    AgentFlags, Config, ConfigError, invalid_config_error,
     print::{self, UNUSABLE, indented},
-    unusable,
 };
 use problem::{Finding, Mark};
-use sys::text::counted;
+use sys::text::pluralize;
 
 use crate::{
-    api_client::settings::{Comparison, LocalAgent},
-    packaged::Packaged,
+    api_client::settings::{LocalAgent, SettingsComparison},
+    packaged::PackagedService,
     terminal::{finding, output::Output},
 };
 
@@ -23,7 +22,7 @@ pub async fn print_config(
     json: bool,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let packaged = Packaged::find(flags, false).await;
+    let packaged = PackagedService::find(flags, false).await;
     let findings = packaged
         .as_ref()
         .map(|packaged| packaged.findings("config"))
@@ -41,7 +40,7 @@ pub async fn print_config(
             .as_ref()
             .map_or_else(|| flags.resolve(), |agent| agent.resolve(flags)),
     };
-    let outcome = outcome.and_then(reachable);
+    let outcome = outcome.and_then(require_reachable);
     let running = agent.zip(outcome.as_ref().ok());
     let running = running.map(|(agent, config)| agent.compare(config));
     let failure = match (&outcome, &service) {
@@ -49,9 +48,9 @@ pub async fn print_config(
         (Err(_), Some(_)) if has_failed => Some(anyhow::anyhow!("{UNUSABLE}:{}", lines(&findings))),
         (Err(errors), _) if json => Some(anyhow::anyhow!(
             "{UNUSABLE}: it has {}",
-            counted(errors.len(), "problem")
+            pluralize(errors.len(), "problem")
         )),
-        (Err(errors), _) => Some(unusable(errors)),
+        (Err(errors), _) => Some(invalid_config_error(errors)),
     };
     let mut printed = Ok(());
     if json {
@@ -64,7 +63,7 @@ pub async fn print_config(
                 .iter()
                 .map(|warning| format!("warning: {warning}")),
         );
-        lines.extend(running.iter().flat_map(Comparison::lines));
+        lines.extend(running.iter().flat_map(SettingsComparison::lines));
         lines.extend(findings.iter().map(|step| finding::line(step, output)));
         printed = output.lines(&lines);
     }
@@ -74,7 +73,7 @@ pub async fn print_config(
     }
 }
 
-fn reachable(config: Config) -> Result<Config, Vec<ConfigError>> {
+fn require_reachable(config: Config) -> Result<Config, Vec<ConfigError>> {
     match config.unreachable_address() {
         Some(error) => Err(vec![error]),
         None => Ok(config),

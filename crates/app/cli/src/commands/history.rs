@@ -13,11 +13,11 @@ use problem::{Error, Exit};
 
 use super::{drain::duration, projects};
 use crate::{
-    api_client::{address::Connection, agent::Agent},
+    api_client::{address::Connection, agent::AgentClient},
     terminal::{
-        output::{Output, tell},
+        output::{Output, print_message},
         table::Table,
-        text::{millis, short_fingerprints, to_millis},
+        text::{format_millis, format_timestamp_millis, short_fingerprints},
     },
 };
 
@@ -38,7 +38,7 @@ pub struct Options {
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
-    let agent = Agent::of(&options.connection)?;
+    let agent = AgentClient::from_connection(&options.connection)?;
     let document = agent
         .history(options.since, options.service.as_deref())
         .await?;
@@ -66,7 +66,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     }
     if !history.unanswered.is_empty() {
         let hosts = history.unanswered.join(", ");
-        tell(&format!(
+        print_message(&format!(
             "no answer from {hosts}; the other hosts' events are complete"
         ));
     }
@@ -76,7 +76,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         .filter(|_| history.events.is_empty())
     {
         Some(word) => {
-            tell(&format!(
+            print_message(&format!(
                 "no service or project named {word:?} has an event in this \
                  period; check the name, or use a longer --since"
             ));
@@ -105,7 +105,7 @@ fn table(events: &[ClusterEvent], output: &Output) -> Table {
         let spread = match reached {
             Some(Reached { hosts: 1, last, .. }) => format!("to {last}"),
             Some(reached) => {
-                let after = millis(reached.delay_us as f64 / 1000.0);
+                let after = format_millis(reached.delay_us as f64 / 1000.0);
                 format!("to {} hosts after {after}", reached.hosts)
             }
             None => String::new(),
@@ -137,7 +137,7 @@ fn table(events: &[ClusterEvent], output: &Output) -> Table {
                 (String::new(), id, String::new(), format!("by {by}"))
             }
         };
-        let (at, host) = (to_millis(event.at), event.host.clone());
+        let (at, host) = (format_timestamp_millis(event.at), event.host.clone());
         let summary = summary(&event.incident, output);
         table.row([at, host, service, id, version, summary, spread, reason]);
     }
@@ -202,7 +202,7 @@ mod tests {
             TIME                      HOST    SERVICE  ID        VERSION  EVENT              KNOWN                   REASON
             2026-02-03T12:00:00.123Z  web-01  web      aaaa1111  1.4      started            to web-01               -
             2026-02-03T12:00:01.000Z  web-01  web      aaaa1111  1.4      Alive → Unhealthy  to 3 hosts after 12 ms  status 503: busy\u{1b}[2J
-            2026-02-03T12:00:02.000Z  web-02  -        -         -        host died          -                       -"#]].assert_eq(&table(&events, &Output::kept()).lines(usize::MAX).join("\n"));
+            2026-02-03T12:00:02.000Z  web-02  -        -         -        host died          -                       -"#]].assert_eq(&table(&events, &Output::buffer()).lines(usize::MAX).join("\n"));
         expect![[r#"
             TIME                      HOST    SERVICE  ID        VERSION  EVENT
             2026-02-03T12:00:00.123Z  web-01  web      aaaa1111  1.4      started
@@ -210,8 +210,12 @@ mod tests {
             2026-02-03T12:00:01.000Z  web-01  web      aaaa1111  1.4      Alive → Unhealthy
                 known: to 3 hosts after 12 ms; reason: status 503: busy\u{1b}[2J
             2026-02-03T12:00:02.000Z  web-02  -        -         -        host died"#]]
-        .assert_eq(&table(&events, &Output::kept()).lines(80).join("\n"));
+        .assert_eq(&table(&events, &Output::buffer()).lines(80).join("\n"));
         let narrow = "2026-02-03T12:00:01.000Z  web      Alive → Unhealthy".to_owned();
-        assert!(table(&events, &Output::kept()).lines(55).contains(&narrow));
+        assert!(
+            table(&events, &Output::buffer())
+                .lines(55)
+                .contains(&narrow)
+        );
     }
 }

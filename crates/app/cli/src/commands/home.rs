@@ -4,14 +4,14 @@ use api::schema::{Home, HomeChange, Homes, Instance, encode};
 use catalog::HomeReason;
 use clap::Args;
 use cluster_state::data_homes::older_agents_problem;
-use problem::{Error, Exit, shell_word};
+use problem::{Error, Exit, shell_quote};
 
 use crate::{
-    api_client::{address::Connection, agent::Agent},
+    api_client::{address::Connection, agent::AgentClient},
     terminal::{
-        output::{Output, tell},
+        output::{Output, print_message},
         table::Table,
-        text::{age, printable_message, some_of},
+        text::{abbreviated_list, age, printable_message},
     },
 };
 
@@ -38,7 +38,7 @@ pub struct Options {
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
-    let agent = Agent::of(&options.connection)?;
+    let agent = AgentClient::from_connection(&options.connection)?;
     let Some(mut known) = agent.homes(false).await? else {
         return Err(Error::msg(
             "the agent is older than 0.5.0 and does not track which host \
@@ -49,13 +49,13 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let document = match (&options.service, &options.host) {
         (Some(service), Some(host)) => {
             agent
-                .choose_home(service, host, HomeReason::Command, options.force)
+                .set_home(service, host, HomeReason::Command, options.force)
                 .await?
         }
         (Some(service), None) if options.forget => agent.forget_home(service).await?,
         (service, _) => {
             if let Some(service) = service {
-                known.homes = vec![only(&known, service)?.clone()];
+                known.homes = vec![find_home(&known, service)?.clone()];
             }
             return show(&agent, &known, &all.instances, options, output).await;
         }
@@ -71,8 +71,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     })
 }
 
-fn only<'a>(known: &'a Homes, service: &str) -> Result<&'a Home, Error> {
-    known.of(service).ok_or_else(|| {
+fn find_home<'a>(known: &'a Homes, service: &str) -> Result<&'a Home, Error> {
+    known.for_service(service).ok_or_else(|| {
         let names = Vec::from_iter(known.homes.iter().map(|home| home.service.clone()));
         Error::msg(match names.is_empty() {
             true => format!(
@@ -81,14 +81,14 @@ fn only<'a>(known: &'a Homes, service: &str) -> Result<&'a Home, Error> {
             ),
             false => format!(
                 "{service:?} has no home (the host with its data); services that have one: {}",
-                some_of(&names)
+                abbreviated_list(&names)
             ),
         })
     })
 }
 
 async fn show(
-    agent: &Agent,
+    agent: &AgentClient,
     known: &Homes,
     instances: &[Instance],
     options: &Options,
@@ -99,7 +99,7 @@ async fn show(
         return Ok(Exit::Ok);
     }
     if known.homes.is_empty() {
-        tell(
+        print_message(
             "no service has a home: the host with a stateful service's data \
              is recorded at its first deploy",
         );
@@ -141,7 +141,7 @@ async fn show(
     }
     output.table(&table)?;
     if !known.older_agents.is_empty() {
-        tell(&older_agents_problem(&known.older_agents).to_string());
+        print_message(&older_agents_problem(&known.older_agents).to_string());
     }
     Ok(Exit::Ok)
 }
@@ -153,7 +153,7 @@ fn is_without_data(instance: &Instance) -> bool {
 
 /// Whether the home host runs the service with plain Compose, as after `sidecar compose --off`.
 /// Such a container is not an instance.
-async fn runs_with_plain_compose(agent: &Agent, home: &Home) -> bool {
+async fn runs_with_plain_compose(agent: &AgentClient, home: &Home) -> bool {
     let Some((project, name)) = home.service.rsplit_once('/') else {
         return false;
     };
@@ -207,8 +207,8 @@ pub(super) fn report(change: &HomeChange, instances: &[Instance]) -> Vec<String>
             Some(_) => {
                 let undo = format!(
                     "sidecar home {} {}",
-                    shell_word(service),
-                    shell_word(previous)
+                    shell_quote(service),
+                    shell_quote(previous)
                 );
                 format!("{kept} To go back to it: {undo}")
             }
@@ -219,7 +219,7 @@ pub(super) fn report(change: &HomeChange, instances: &[Instance]) -> Vec<String>
         lines.push(format!(
             "Not confirmed by {}: clients on those hosts switch over once \
              the change reaches them.",
-            some_of(&change.unconfirmed)
+            abbreviated_list(&change.unconfirmed)
         ));
     }
     if !change.older_agents.is_empty() {

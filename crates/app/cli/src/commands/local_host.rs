@@ -12,54 +12,57 @@ use api::schema::{
 use catalog::{HomeReason, Status};
 use cluster_state::data_homes::older_agents_problem;
 use compose::{
-    console::Console, deploy::effects::is_away, plan::ClusterFacts, preparation::Cluster,
+    console::Console, deploy::effects::is_agent_unavailable, plan::ClusterFacts,
+    preparation::Cluster,
 };
 use deploy_state::{DeployEvent, DeployGoal, ServiceStatus};
 use discovery::SourceName;
 use docker::EngineKind;
 use history::Incident;
-use multi_host::{messages::Description, session::machine::Member};
+use multi_host::{messages::HostDescription, session::machine::MemberAgent};
 use problem::{Error, Problem};
 
 use crate::{
-    api_client::{address::Connection, agent::Agent, queries::Goal, retry::Retry},
-    terminal::{finding, output::tell, text::printable_log},
+    api_client::{
+        address::Connection, agent::AgentClient, queries::WaitCondition, retry::RetryPolicy,
+    },
+    terminal::{finding, output::print_message, text::printable_log},
 };
 
 /// Retry policy for an agent that has just started.
-const START: Retry = Retry {
+const START_RETRY: RetryPolicy = RetryPolicy {
     within: Duration::from_secs(10),
     interval: Duration::from_millis(100),
 };
 
 /// Retry policy for forgetting a home, which the agent refuses until it has noticed that the
 /// service is gone.
-const FORGET: Retry = Retry {
+const FORGET_RETRY: RetryPolicy = RetryPolicy {
     within: Duration::from_secs(10),
     interval: Duration::from_millis(200),
 };
 
 /// Retry policy for an agent that restarts during a deploy.
-const RESTART: Retry = Retry {
+const RESTART_RETRY: RetryPolicy = RetryPolicy {
     within: Duration::from_secs(60),
     interval: Duration::from_millis(200),
 };
 
 /// How long the agents keep events.
-const HISTORY: Duration = Duration::from_secs(24 * 3600);
+const HISTORY_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) const CONSOLE: Console = Console {
     problem: finding::print,
-    line: |line| tell(&printable_log(line)),
+    line: |line| print_message(&printable_log(line)),
 };
 
 impl Cluster for Connection {
     async fn engine(&self) -> Result<EngineIdentity, Error> {
-        Agent::of(self)?.engine().await
+        AgentClient::from_connection(self)?.engine().await
     }
 
     async fn facts(&self, probes_homes: bool) -> Result<(ClusterFacts, StandInDirectory), Error> {
-        let agent = Agent::of(self)?;
+        let agent = AgentClient::from_connection(self)?;
         let overview = agent.overview().await?;
         let Some(directory) = overview.proxy.stand_ins else {
             let problem = match overview.guest {
@@ -84,7 +87,7 @@ impl Cluster for Connection {
         let all = agent.instances().await?;
         // Job locks need Docker discovery, the only way in which the agent sees a job exit.
         let has_locks = directory.locks && {
-            let local = agent.local().await?;
+            let local = agent.local_status().await?;
             local.sources.contains_key(SourceName::Docker.as_str())
         };
         let homes = agent.homes(probes_homes).await?;
@@ -107,7 +110,9 @@ impl Cluster for Connection {
     }
 
     async fn inventories(&self, project: &str) -> Result<Inventories, Error> {
-        let inventories = Agent::of(self)?.inventories(project).await?;
+        let inventories = AgentClient::from_connection(self)?
+            .inventories(project)
+            .await?;
         Ok(inventories.unwrap_or_default())
     }
 
@@ -118,26 +123,29 @@ impl Cluster for Connection {
         reason: HomeReason,
         force: bool,
     ) -> Result<HomeChange, Error> {
-        let agent = Agent::of(self)?;
-        let change = agent.choose_home(service, host, reason, force).await?;
+        let agent = AgentClient::from_connection(self)?;
+        let change = agent.set_home(service, host, reason, force).await?;
         change.read()
     }
 }
 
-impl Member for Connection {
+impl MemberAgent for Connection {
     async fn hostname(&self) -> Result<String, Error> {
-        Ok(Agent::of(self)?.overview().await?.hostname)
+        Ok(AgentClient::from_connection(self)?
+            .overview()
+            .await?
+            .hostname)
     }
 
-    async fn describe(&self, host: &mut Description) -> Result<(), Error> {
-        let agent = Agent::of(self)?;
+    async fn describe(&self, host: &mut HostDescription) -> Result<(), Error> {
+        let agent = AgentClient::from_connection(self)?;
         let ready = async || match agent.overview().await {
             Ok(overview) if overview.status.ready => Ok(overview),
             other => Err(Box::new(other)),
         };
         // If the agent is still not ready, continue: the preflight check reports what it is waiting
         // for.
-        let overview = START
+        let overview = START_RETRY
             .run(ready, |answer| answer.is_ok())
             .await
             .or_else(|answer| *answer)?;
@@ -166,28 +174,38 @@ impl Member for Connection {
     }
 
     async fn instances(&self) -> Result<Vec<Instance>, Error> {
-        Ok(Agent::of(self)?.instances().await?.instances)
+        Ok(AgentClient::from_connection(self)?
+            .instances()
+            .await?
+            .instances)
     }
 
     async fn homes(&self) -> Result<Homes, Error> {
-        Ok(Agent::of(self)?.homes(false).await?.unwrap_or_default())
+        Ok(AgentClient::from_connection(self)?
+            .homes(false)
+            .await?
+            .unwrap_or_default())
     }
 
     async fn forget_home(&self, service: &str) -> Result<(), Error> {
-        let agent = Agent::of(self)?;
+        let agent = AgentClient::from_connection(self)?;
         let forget = async || agent.forget_home(service).await.map(drop);
-        FORGET.run(forget, |error| !error.is_not_found()).await
+        FORGET_RETRY
+            .run(forget, |error| !error.is_not_found())
+            .await
     }
 
     async fn was_healthy(&self, service: &str, instance: &str) -> Result<bool, Error> {
-        let history = Agent::of(self)?.history(HISTORY, Some(service)).await?;
+        let history = AgentClient::from_connection(self)?
+            .history(HISTORY_RETENTION, Some(service))
+            .await?;
         Ok(history.read()?.events.iter().any(|entry| {
             matches!(&entry.event.incident, Incident::Instance { id, status: Status::Alive, .. } if id == instance)
         }))
     }
 
     async fn was_called(&self, service: &str, id: &str) -> Result<bool, Error> {
-        let agent = Agent::of(self)?;
+        let agent = AgentClient::from_connection(self)?;
         // The traffic statistics cover only the last minute; `called_ports` covers the whole life
         // of a running container.
         let traffic = agent.recent_traffic(service).await?.services;
@@ -200,21 +218,28 @@ impl Member for Connection {
     }
 
     async fn wait(&self, id: &str, timeout: Duration) -> Result<Waited, Error> {
-        let agent = Agent::of(self)?;
-        agent.wait(id, Goal::default(), timeout).await?.read()
+        let agent = AgentClient::from_connection(self)?;
+        agent
+            .wait(id, WaitCondition::default(), timeout)
+            .await?
+            .read()
     }
 
     async fn begin_deploy(&self, project: &str, goal: DeployGoal) -> bool {
         let event = DeployEvent::Began(goal);
-        let noted = RESTART
+        let noted = RESTART_RETRY
             .run(
-                async || Agent::of(self)?.note_deploy(project, &event).await,
-                is_away,
+                async || {
+                    AgentClient::from_connection(self)?
+                        .note_deploy(project, &event)
+                        .await
+                },
+                is_agent_unavailable,
             )
             .await;
         // An older agent lacks this endpoint.
         if let Some(error) = noted.as_ref().err().filter(|error| !error.is_not_found()) {
-            tell(&format!(
+            print_message(&format!(
                 "the agent cannot record this deploy, so a service that fails later may go \
                  unnoticed: {error}"
             ));
@@ -222,19 +247,33 @@ impl Member for Connection {
         noted.is_ok()
     }
 
-    async fn note_deploy(&self, project: &str, event: DeployEvent) {
-        let _ = async { Agent::of(self)?.note_deploy(project, &event).await }.await;
+    async fn report_deploy_event(&self, project: &str, event: DeployEvent) {
+        let _ = async {
+            AgentClient::from_connection(self)?
+                .note_deploy(project, &event)
+                .await
+        }
+        .await;
     }
 
-    async fn note_commit(&self, project: &str, commit: Option<&str>) {
-        let _ = async { Agent::of(self)?.note_commit(project, commit).await }.await;
+    async fn report_commit(&self, project: &str, commit: Option<&str>) {
+        let _ = async {
+            AgentClient::from_connection(self)?
+                .note_commit(project, commit)
+                .await
+        }
+        .await;
     }
 
     async fn compare(&self, project: &str) -> Result<Vec<ServiceStatus>, Error> {
-        RESTART
+        RESTART_RETRY
             .run(
-                async || Agent::of(self)?.compare(project, false).await,
-                is_away,
+                async || {
+                    AgentClient::from_connection(self)?
+                        .compare(project, false)
+                        .await
+                },
+                is_agent_unavailable,
             )
             .await
     }

@@ -6,12 +6,12 @@ use api::schema::{
     Admissions, Counts, ForgottenHost, GuestState, Host, HostState, InvitationState,
 };
 use clap::Args;
-use keys::trust::to_seconds;
+use keys::trust::truncate_to_seconds;
 use problem::{Error, Exit};
 
-use super::traffic::Failing;
+use super::traffic::FailingTraffic;
 use crate::{
-    api_client::{address::Connection, agent::Agent, staleness},
+    api_client::{address::Connection, agent::AgentClient, staleness},
     terminal::{
         output::Output,
         table::Table,
@@ -33,20 +33,20 @@ pub struct Options {
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
-    let agent = Agent::of(&options.connection)?;
+    let agent = AgentClient::from_connection(&options.connection)?;
     if let Some(host) = &options.forget {
         return forget(&agent, host, options, output).await;
     }
-    let document = agent.hosts_document().await?;
+    let document = agent.hosts_response().await?;
     let mut hosts = document.read()?;
     // Ages are relative to the agent's clock, which wrote the times.
     let overview = agent.overview().await?;
     if options.json {
-        output.json(&staleness::marked(&document.text, &overview))?;
+        output.json(&staleness::mark_if_stale(&document.text, &overview))?;
         staleness::warn(&overview);
         return Ok(Exit::Ok);
     }
-    let failing = Failing::glance(&agent).await;
+    let failing = FailingTraffic::fetch_quickly(&agent).await;
     // Older agents lack this endpoint.
     let admissions = agent.admissions().await.unwrap_or_default();
     // List an expelled host only in the table of expulsions.
@@ -59,13 +59,13 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         output.write("\n")?;
         output.table(&table)?;
     }
-    failing.tell_gap();
+    failing.warn_if_incomplete();
     staleness::warn(&overview);
     Ok(Exit::Ok)
 }
 
 async fn forget(
-    agent: &Agent,
+    agent: &AgentClient,
     host: &str,
     options: &Options,
     output: &mut Output,
@@ -90,7 +90,7 @@ async fn forget(
 }
 
 /// Formats the time since the last contact with a host.
-fn heard(host: &Host, now: &str) -> String {
+fn last_heard_text(host: &Host, now: &str) -> String {
     match &host.last_heard {
         _ if host.own => "itself".to_owned(),
         Some(time) => age(time, now),
@@ -103,14 +103,14 @@ fn heard(host: &Host, now: &str) -> String {
 
 /// Returns the TROUBLE cell: instances that are down, or failing traffic, which the other counts do
 /// not show.
-fn trouble(host: &Host, failing: &Failing) -> String {
+fn problem_cell(host: &Host, failing: &FailingTraffic) -> String {
     match host.instances.down {
-        0 => failing.at_host(&host.name).unwrap_or_default(),
+        0 => failing.describe_host(&host.name).unwrap_or_default(),
         down => format!("{down} down"),
     }
 }
 
-fn place(host: &Host) -> String {
+fn locality_text(host: &Host) -> String {
     let place = format!("{}/{}", host.region, host.zone);
     place.trim_matches('/').to_owned()
 }
@@ -125,12 +125,12 @@ fn version(host: &Host, all: &[Host]) -> String {
     format!("{number}+{commit}")
 }
 
-fn table(hosts: &[Host], now: &str, failing: &Failing) -> Table {
-    let troubles = Vec::from_iter(hosts.iter().map(|host| trouble(host, failing)));
+fn table(hosts: &[Host], now: &str, failing: &FailingTraffic) -> Table {
+    let troubles = Vec::from_iter(hosts.iter().map(|host| problem_cell(host, failing)));
     // Most clusters need none of these optional columns.
     let has_trouble = troubles.iter().any(|trouble| !trouble.is_empty());
     let has_keys = hosts.iter().any(|host| !host.fingerprint.is_empty());
-    let has_places = hosts.iter().any(|host| !place(host).is_empty());
+    let has_places = hosts.iter().any(|host| !locality_text(host).is_empty());
 
     let mut headings = vec!["HOST", "STATE", "KIND", "ADDRESS", "HEARD"];
     headings.extend(has_places.then_some("PLACE"));
@@ -147,9 +147,9 @@ fn table(hosts: &[Host], now: &str, failing: &Failing) -> Table {
             host.state.to_string(),
             host.kind.to_string(),
             host.address.clone().unwrap_or_default(),
-            heard(host, now),
+            last_heard_text(host, now),
         ];
-        cells.extend(has_places.then(|| place(host)));
+        cells.extend(has_places.then(|| locality_text(host)));
         cells.extend(host.instances.cells());
         cells.push(version(host, hosts));
         cells.extend(has_keys.then(|| short_fingerprints(from_ref(&host.fingerprint))));
@@ -171,7 +171,7 @@ fn admission_tables(admissions: &Admissions) -> Vec<Table> {
         let only = Some(guest.only.join(",")).filter(|only| !only.is_empty());
         guests.row([
             guest.name.clone(),
-            to_seconds(guest.until).to_string(),
+            truncate_to_seconds(guest.until).to_string(),
             only.unwrap_or_else(|| "all".to_owned()),
             guest.by.clone(),
             short_fingerprints(from_ref(&guest.fingerprint)),
@@ -185,7 +185,7 @@ fn admission_tables(admissions: &Admissions) -> Vec<Table> {
         for invitation in open {
             let admitted = Vec::from_iter(invitation.admitted.iter().map(|host| &*host.name));
             let used = format!("{}/{}", admitted.len(), invitation.uses);
-            let until = to_seconds(invitation.until).to_string();
+            let until = truncate_to_seconds(invitation.until).to_string();
             table.row([invitation.by.clone(), until, used, admitted.join(",")]);
         }
         tables.push(table);
@@ -194,7 +194,7 @@ fn admission_tables(admissions: &Admissions) -> Vec<Table> {
         let mut table = Table::new(["EXPELLED", "FINGERPRINT", "BY", "AT"]);
         for expulsion in &admissions.expulsions {
             let keys = short_fingerprints(&expulsion.fingerprints);
-            let at = to_seconds(expulsion.at).to_string();
+            let at = truncate_to_seconds(expulsion.at).to_string();
             table.row([expulsion.name.clone(), keys, expulsion.by.clone(), at]);
         }
         tables.push(table);
@@ -257,7 +257,7 @@ mod tests {
             forget: None,
             json: false,
         };
-        let mut output = Output::kept();
+        let mut output = Output::buffer();
         assert_eq!(run(&options, &mut output).await, Ok(Exit::Ok));
         expect![[r#"
             HOST           STATE    KIND        ADDRESS   HEARD    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  VERSION  TROUBLE
@@ -266,7 +266,7 @@ mod tests {
             quiet-01       alive    sidecar     10.0.0.3  now      0      0          0        0         0     0.3.0    calls to shop fail
             evil\u{1b}[2J  suspect  foreign     -         unknown  0      0          0        0         0     -        -
         "#]].assert_eq(&output.text());
-        let mut output = Output::kept();
+        let mut output = Output::buffer();
         options.json = true;
         assert_eq!(run(&options, &mut output).await, Ok(Exit::Ok));
         assert_eq!(output.text().trim_end(), HOSTS);

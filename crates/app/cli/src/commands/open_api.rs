@@ -12,22 +12,22 @@ use problem::Problem;
 use sys::text::values::parse_bool;
 
 use crate::{
-    api_client::{agent::Agent, settings::Settings},
-    terminal::output::tell,
+    api_client::{agent::AgentClient, settings::AgentSettings},
+    terminal::output::print_message,
 };
 
 /// Prints the warning for the agent of this host, if it applies.
-pub(super) async fn warn(agent: &Agent) {
+pub(super) async fn warn(agent: &AgentClient) {
     let overview = agent.overview().await.ok();
-    if let Some((overview, settings)) = overview.zip(Settings::of(agent).await)
-        && let Some(problem) = look(&overview, &settings)
+    if let Some((overview, settings)) = overview.zip(AgentSettings::fetch(agent).await)
+        && let Some(problem) = diagnose(&overview, &settings)
     {
-        tell(&format!("warning: {problem}"));
+        print_message(&format!("warning: {problem}"));
     }
 }
 
 /// Returns the warning for the agent of this host, if it applies.
-pub(super) fn look(overview: &Overview, settings: &Settings) -> Option<Problem> {
+pub(super) fn diagnose(overview: &Overview, settings: &AgentSettings) -> Option<Problem> {
     // An older agent does not report `closed_to_public`, so check its setting too.
     let token_reads = settings
         .value("SIDECAR_API_TOKEN_READS")
@@ -39,7 +39,7 @@ pub(super) fn look(overview: &Overview, settings: &Settings) -> Option<Problem> 
     let advertised = settings.value("SIDECAR_ADVERTISE_IP");
     let advertised = advertised.and_then(|ip| ip.parse().ok());
     let mut own = Vec::new();
-    if !settings.is_of_another_network() {
+    if !settings.is_in_other_netns() {
         let up = interfaces().into_iter().filter(|interface| interface.is_up);
         own.extend(up.flat_map(|interface| interface.addresses));
     }

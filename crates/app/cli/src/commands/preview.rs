@@ -1,7 +1,7 @@
 //! Text of `sidecar static check`. No I/O.
 
 use catalog::Port;
-use sys::text::counted;
+use sys::text::pluralize;
 
 use crate::{
     static_check::Preview,
@@ -34,8 +34,8 @@ pub fn preview_lines(preview: &Preview, output: &Output) -> Vec<String> {
         excluded.row([&port, &claim.service, &claim.id, &reason]);
     }
     let path = preview.path.display();
-    let services = counted(preview.services.len(), "service");
-    let routes = counted(preview.routes.by_port.len(), "route");
+    let services = pluralize(preview.services.len(), "service");
+    let routes = pluralize(preview.routes.by_port.len(), "route");
     let mut lines = vec![format!("{path}: {services}, {routes}")];
     let tables = [
         ("announced:", announced),

@@ -4,19 +4,19 @@
 use std::collections::BTreeMap;
 
 use api::schema::{Mode, ServiceSummary};
-use problem::{Problem, shell_word};
+use problem::{Problem, shell_quote};
 
-use crate::terminal::text::some_of;
+use crate::terminal::text::abbreviated_list;
 
 /// Usual ports of servers that do not speak HTTP: SMTP, DNS, LDAP, SQL Server, MQTT, MySQL, NATS, PostgreSQL, AMQP, Redis,
 /// PgBouncer, Kafka, memcached and MongoDB. The mode http would cut off their clients.
-const OTHER_PROTOCOLS: [u16; 14] = [
+const NON_HTTP_PORTS: [u16; 14] = [
     25, 53, 389, 1433, 1883, 3306, 4222, 5432, 5672, 6379, 6432, 9092, 11211, 27017,
 ];
 
 /// Splits a service's name into its project and its Compose service name. Agents of 0.4.0 do not
 /// report the project, so named ports also count as a sign of one.
-pub(super) fn split(service: &ServiceSummary) -> Option<(&str, &str)> {
+pub(super) fn split_project_name(service: &ServiceSummary) -> Option<(&str, &str)> {
     let is_in_project = service.project.is_some() || !service.named_ports.is_empty();
     service.name.rsplit_once('/').filter(|_| is_in_project)
 }
@@ -27,8 +27,8 @@ pub(super) fn select<'a>(word: &str, services: &'a [ServiceSummary]) -> Vec<&'a 
     let project = word.strip_suffix('/').unwrap_or(word);
     let rules: [&dyn Fn(&ServiceSummary) -> bool; 3] = [
         &|service| service.name == word,
-        &|service| split(service).is_some_and(|(name, _)| name == project),
-        &|service| split(service).is_some_and(|(_, name)| name == word),
+        &|service| split_project_name(service).is_some_and(|(name, _)| name == project),
+        &|service| split_project_name(service).is_some_and(|(_, name)| name == word),
     ];
     let mut selections = rules.into_iter().map(|selects| {
         let selected = services.iter().filter(|service| selects(service));
@@ -40,9 +40,9 @@ pub(super) fn select<'a>(word: &str, services: &'a [ServiceSummary]) -> Vec<&'a 
 }
 
 /// Names the hosts that run a service in mode tcp while the others use mode http.
-pub(super) fn lack_of_http(service: &ServiceSummary) -> Option<String> {
+pub(super) fn missing_http_note(service: &ServiceSummary) -> Option<String> {
     let hosts = Vec::from_iter(service.tcp_hosts.iter().cloned());
-    (!hosts.is_empty()).then(|| format!("--http is missing on {}", some_of(&hosts)))
+    (!hosts.is_empty()).then(|| format!("--http is missing on {}", abbreviated_list(&hosts)))
 }
 
 /// Returns a hint for each project with shown services that are in mode tcp, and may speak HTTP.
@@ -54,15 +54,15 @@ pub(super) fn http_hints(all: &[ServiceSummary], is_shown: &dyn Fn(&str) -> bool
     {
         let ports = &service.named_ports;
         if !ports.is_empty()
-            && !OTHER_PROTOCOLS.iter().any(|port| ports.contains(port))
+            && !NON_HTTP_PORTS.iter().any(|port| ports.contains(port))
             && is_shown(&service.name)
-            && let Some((project, name)) = split(service)
+            && let Some((project, name)) = split_project_name(service)
         {
             by_project.entry(project).or_default().push((name, service));
         }
     }
     let hints = by_project.into_iter().map(|(project, services)| {
-        let listed = some_of(&Vec::from_iter(
+        let listed = abbreviated_list(&Vec::from_iter(
             services.iter().map(|(name, _)| name.to_string()),
         ));
         // With several services, only the operator knows which speak HTTP, unless some hosts
@@ -73,12 +73,12 @@ pub(super) fn http_hints(all: &[ServiceSummary], is_shown: &dyn Fn(&str) -> bool
         let (argument, hosts) = match (mixed, &services[..]) {
             (Some((name, service)), _) => (
                 *name,
-                some_of(&Vec::from_iter(service.tcp_hosts.iter().cloned())),
+                abbreviated_list(&Vec::from_iter(service.tcp_hosts.iter().cloned())),
             ),
             (None, [(name, _)]) => (*name, "each of its hosts".to_owned()),
             (None, _) => ("SERVICE", "each of its hosts".to_owned()),
         };
-        let argument = shell_word(argument);
+        let argument = shell_quote(argument);
         Problem::warning(
             "mode",
             format!("HTTP errors of {listed} ({project}) are not measured"),

@@ -51,7 +51,7 @@ fn watch_time(text: &str) -> Result<Duration, String> {
 }
 
 impl ReleaseOptions {
-    pub(super) fn typed(&self) -> DeployOptions {
+    pub(super) fn to_deploy_options(&self) -> DeployOptions {
         DeployOptions {
             dry_run: self.dry_run,
             recreate: self.recreate.clone(),

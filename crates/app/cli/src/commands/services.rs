@@ -3,25 +3,25 @@
 use std::collections::{BTreeSet, HashMap};
 
 use api::schema::{
-    Cause, CauseCode, Counts, Failures, Instance, InstanceStatus, Instances, Overview, Port,
+    Cause, CauseCode, CheckFailures, Counts, Instance, InstanceStatus, Instances, Overview, Port,
     ServiceSummary, Services,
 };
 use clap::{Args, ValueEnum};
-use problem::{Code, Error, Exit, shell_word};
+use problem::{Code, Error, Exit, shell_quote};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use sys::text::suggest::similar;
 
-use super::{projects, traffic::Failing};
+use super::{projects, traffic::FailingTraffic};
 use crate::{
     api_client::{
         address::Connection,
-        agent::{Agent, Document},
-        queries::Filter,
+        agent::{AgentClient, JsonResponse},
+        queries::InstanceFilter,
         staleness,
     },
     terminal::{
-        output::{Output, tell},
+        output::{Output, print_message},
         table::Table,
         text::age,
     },
@@ -64,7 +64,7 @@ enum Status {
 
 impl Status {
     /// Returns the corresponding API status.
-    fn word(self) -> InstanceStatus {
+    fn api_status(self) -> InstanceStatus {
         match self {
             Self::Alive => InstanceStatus::Alive,
             Self::Unhealthy => InstanceStatus::Unhealthy,
@@ -74,17 +74,22 @@ impl Status {
         }
     }
 
-    /// Whether this filter matches an instance that the API lists for [`Self::word`].
+    /// Whether this filter matches an instance that the API lists for [`Self::api_status`].
     fn includes(self, instance: &Instance) -> bool {
         self != Self::Down || instance.down
     }
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
-    show(&Agent::of(&options.connection)?, options, output).await
+    show(
+        &AgentClient::from_connection(&options.connection)?,
+        options,
+        output,
+    )
+    .await
 }
 
-async fn show(agent: &Agent, options: &Options, output: &mut Output) -> Result<Exit, Error> {
+async fn show(agent: &AgentClient, options: &Options, output: &mut Output) -> Result<Exit, Error> {
     // The lists are complete without the overview.
     let overview = agent
         .overview()
@@ -105,7 +110,7 @@ async fn show(agent: &Agent, options: &Options, output: &mut Output) -> Result<E
 }
 
 struct Listing<'a> {
-    agent: &'a Agent,
+    agent: &'a AgentClient,
     options: &'a Options,
     overview: &'a Overview,
     output: &'a mut Output,
@@ -120,11 +125,11 @@ impl Listing<'_> {
         {
             return Ok(());
         }
-        let document = self.agent.services_document().await?;
+        let document = self.agent.services_response().await?;
         let Services { services, .. } = document.read()?;
         let Some(word) = &options.name else {
             return match has_filter {
-                true => Err(nothing(options, &services)),
+                true => Err(no_match_error(options, &services)),
                 false => self.services(&document, &services, None).await,
             };
         };
@@ -139,7 +144,7 @@ impl Listing<'_> {
         let is_asked = names.is_empty() || names == [word];
         match !is_asked && self.instances(None, Some(&names)).await? {
             true => Ok(()),
-            false => Err(nothing(options, &services)),
+            false => Err(no_match_error(options, &services)),
         }
     }
 
@@ -150,10 +155,10 @@ impl Listing<'_> {
         names: Option<&[&str]>,
     ) -> Result<bool, Error> {
         let (agent, Options { host, status, .. }) = (self.agent, self.options);
-        let filter = Filter {
+        let filter = InstanceFilter {
             service,
             host: host.as_deref(),
-            status: status.map(Status::word),
+            status: status.map(Status::api_status),
         };
         let document = agent.instances_with(filter).await?;
         let Instances { instances: all, .. } = document.read()?;
@@ -176,15 +181,17 @@ impl Listing<'_> {
         }
         listed.retain(|instance| self.options.all || status.is_some() || !instance.is_removed());
         if listed.is_empty() {
-            self.tell_of_gone(count)?;
-            tell_of_outages(
+            self.print_gone_count(count)?;
+            warn_down_services(
                 agent,
                 &Vec::from_iter(all.iter().filter(|instance| is_wanted(instance))),
             )
             .await?;
         } else {
-            let (mut failures, failing) =
-                tokio::join!(agent.failures(&listed), Failing::glance(agent));
+            let (mut failures, failing) = tokio::join!(
+                agent.failures(&listed),
+                FailingTraffic::fetch_quickly(agent)
+            );
             failures.extend(second_copies(agent, &listed).await?);
             let table = instances(
                 &listed,
@@ -194,7 +201,7 @@ impl Listing<'_> {
                 self.output,
             );
             self.output.table(&table)?;
-            failing.tell_gap();
+            failing.warn_if_incomplete();
         }
         Ok(true)
     }
@@ -202,7 +209,7 @@ impl Listing<'_> {
     /// Prints the services, or those with these `names`.
     async fn services(
         &mut self,
-        document: &Document<Services>,
+        document: &JsonResponse<Services>,
         all: &[ServiceSummary],
         names: Option<&[&str]>,
     ) -> Result<(), Error> {
@@ -220,9 +227,9 @@ impl Listing<'_> {
         let checks = async {
             let mut unhealthy = Vec::new();
             if listed.iter().any(|service| service.instances.unhealthy > 0) {
-                let filter = Filter {
+                let filter = InstanceFilter {
                     status: Some(InstanceStatus::Unhealthy),
-                    ..Filter::default()
+                    ..InstanceFilter::default()
                 };
                 let document = agent.instances_with(filter).await?.read()?;
                 unhealthy = document.instances;
@@ -231,28 +238,28 @@ impl Listing<'_> {
                 failed_checks(agent, self.overview, listed.iter().copied(), &unhealthy).await,
             )
         };
-        let (checks, failing) = tokio::join!(checks, Failing::glance(agent));
+        let (checks, failing) = tokio::join!(checks, FailingTraffic::fetch_quickly(agent));
         let down = failing.down(all);
         let count = listed.len();
         listed.retain(|service| {
             self.options.all || !service.instances.are_removed() || down.contains(&service.name)
         });
         if listed.is_empty() && names.is_some() {
-            return self.tell_of_gone(count);
+            return self.print_gone_count(count);
         }
         self.output
-            .table(&summary(&listed, &down, &checks?, &failing))?;
+            .table(&services_table(&listed, &down, &checks?, &failing))?;
         for name in down.iter().filter(|_| names.is_none()) {
             if all.iter().all(|service| service.name != *name) {
-                tell(&format!("{name} is down: {}", Cause::UNLISTED));
+                print_message(&format!("{name} is down: {}", Cause::UNLISTED));
             }
         }
-        tell_of_missing(agent, &listed).await;
-        failing.tell_gap();
+        warn_missing_services(agent, &listed).await;
+        failing.warn_if_incomplete();
         Ok(())
     }
 
-    fn tell_of_gone(&mut self, count: usize) -> Result<(), Error> {
+    fn print_gone_count(&mut self, count: usize) -> Result<(), Error> {
         self.output
             .lines(&[format!("{count} gone; --all shows them")])
     }
@@ -261,7 +268,7 @@ impl Listing<'_> {
     /// a later version are preserved.
     fn json(
         &mut self,
-        document: &Document<impl DeserializeOwned>,
+        document: &JsonResponse<impl DeserializeOwned>,
         list: &str,
         wanted: &[bool],
     ) -> Result<(), Error> {
@@ -273,18 +280,19 @@ impl Listing<'_> {
             }
             text = value.to_string();
         }
-        self.output.json(&staleness::marked(&text, self.overview))
+        self.output
+            .json(&staleness::mark_if_stale(&text, self.overview))
     }
 }
 
 /// Warns about services of the listed projects that this host needs, but that are missing from the
 /// table.
-async fn tell_of_missing(agent: &Agent, listed: &[&ServiceSummary]) {
+async fn warn_missing_services(agent: &AgentClient, listed: &[&ServiceSummary]) {
     if listed.iter().all(|service| service.project.is_none()) {
         return;
     }
     // Ignore errors: the table is complete without the agent's problems.
-    for problem in agent.local().await.unwrap_or_default().problems {
+    for problem in agent.local_status().await.unwrap_or_default().problems {
         let project = problem.subject.rsplit_once('/').map(|(project, _)| project);
         if problem.code == Some(Code::MissingService)
             && listed
@@ -292,21 +300,21 @@ async fn tell_of_missing(agent: &Agent, listed: &[&ServiceSummary]) {
                 .any(|service| service.project.as_deref() == project)
             && listed.iter().all(|service| service.name != problem.subject)
         {
-            tell(&problem.to_string());
+            print_message(&problem.to_string());
         }
     }
 }
 
 /// Tells the user which of the services of these removed instances are down.
-async fn tell_of_outages(agent: &Agent, instances: &[&Instance]) -> Result<(), Error> {
+async fn warn_down_services(agent: &AgentClient, instances: &[&Instance]) -> Result<(), Error> {
     let Services { services, .. } = agent.services().await?;
     for service in services.iter().filter(|service| service.is_down()) {
         let name = &service.name;
         if instances.iter().any(|instance| instance.name == *name) {
-            let causes = causes(service, None, &Failing::default());
-            tell(&format!(
+            let causes = causes(service, None, &FailingTraffic::default());
+            print_message(&format!(
                 "{name} is down: {causes}; run `sidecar explain {}`",
-                shell_word(name)
+                shell_quote(name)
             ));
         }
     }
@@ -315,8 +323,11 @@ async fn tell_of_outages(agent: &Agent, instances: &[&Instance]) -> Result<(), E
 
 /// Returns a reason for each instance that gets no traffic because its service's home is another
 /// host.
-async fn second_copies(agent: &Agent, instances: &[&Instance]) -> Result<Failures, Error> {
-    let mut reasons = Failures::new();
+async fn second_copies(
+    agent: &AgentClient,
+    instances: &[&Instance],
+) -> Result<CheckFailures, Error> {
+    let mut reasons = CheckFailures::new();
     let has_data = |instance: &&Instance| instance.project.as_ref().is_some_and(|part| part.data);
     if !instances.iter().any(has_data) {
         return Ok(reasons);
@@ -339,7 +350,7 @@ async fn second_copies(agent: &Agent, instances: &[&Instance]) -> Result<Failure
 /// Returns the description of one failed health check per service, by name. Only a few are fetched,
 /// so services that are down come first.
 pub(super) async fn failed_checks<'a>(
-    agent: &Agent,
+    agent: &AgentClient,
     overview: &Overview,
     services: impl Iterator<Item = &'a ServiceSummary>,
     instances: &[Instance],
@@ -365,7 +376,7 @@ pub(super) async fn failed_checks<'a>(
 }
 
 /// Returns the error for an empty result.
-fn nothing(options: &Options, services: &[ServiceSummary]) -> Error {
+fn no_match_error(options: &Options, services: &[ServiceSummary]) -> Error {
     let (name, host) = (options.name.as_deref(), options.host.as_ref());
     let mut text = "no instances".to_owned();
     text.extend(name.map(|name| format!(" of {name:?}")));
@@ -385,20 +396,20 @@ pub(super) fn suggestion(name: &str, services: &[ServiceSummary]) -> String {
     names.extend(
         services
             .iter()
-            .filter_map(|service| Some(projects::split(service)?.0)),
+            .filter_map(|service| Some(projects::split_project_name(service)?.0)),
     );
     match similar(name, &names).as_slice() {
-        [] => format!("run `sidecar explain {}` for details", shell_word(name)),
+        [] => format!("run `sidecar explain {}` for details", shell_quote(name)),
         similar => format!("did you mean {}?", similar.join(" or ")),
     }
 }
 
 /// Builds the table of services and their health. `checks` describes the failed health checks.
-fn summary(
+fn services_table(
     services: &[&ServiceSummary],
     down: &[String],
     checks: &HashMap<String, String>,
-    failing: &Failing,
+    failing: &FailingTraffic,
 ) -> Table {
     let headings = ["SERVICE"].into_iter().chain(Counts::HEADINGS);
     let mut table = Table::new(headings.chain(["HOSTS", "PORTS", "MODE", "REASON"]));
@@ -410,7 +421,7 @@ fn summary(
             .map(u16::to_string);
         let causes = causes(service, checks.get(&service.name), failing);
         let causes = match causes.is_empty() {
-            true => projects::lack_of_http(service).unwrap_or_default(),
+            true => projects::missing_http_note(service).unwrap_or_default(),
             false => causes,
         };
         let others = [
@@ -433,7 +444,7 @@ fn summary(
 pub(super) fn causes(
     service: &ServiceSummary,
     check: Option<&String>,
-    failing: &Failing,
+    failing: &FailingTraffic,
 ) -> String {
     let has_healthy = service.instances.alive > 0;
     let check = check.map_or("its check fails", String::as_str);
@@ -443,7 +454,7 @@ pub(super) fn causes(
         _ => cause.text,
     };
     let mut causes: Vec<String> = service.causes().into_iter().map(with_evidence).collect();
-    match failing.of_service(&service.name) {
+    match failing.describe_service(&service.name) {
         Some(calls) if has_healthy => causes.insert(0, calls),
         Some(_) if causes.is_empty() => causes.push(Cause::STOPPED.to_owned()),
         _ => {}
@@ -454,8 +465,8 @@ pub(super) fn causes(
 fn instances(
     matching: &[&Instance],
     now: &str,
-    failures: &Failures,
-    failing: &Failing,
+    failures: &CheckFailures,
+    failing: &FailingTraffic,
     output: &Output,
 ) -> Table {
     let mut table = Table::new([
@@ -466,7 +477,7 @@ fn instances(
         let reason = match (instance.down, failures.get(&key)) {
             (true, _) => Some("its host is dead".to_owned()),
             (false, Some(failure)) => Some(failure.clone()),
-            (false, None) => failing.of_instance(&key.0, &key.1),
+            (false, None) => failing.describe_instance(&key.0, &key.1),
         };
         table.row([
             instance.name.clone(),

@@ -6,7 +6,7 @@ use ::traffic::WINDOWS;
 use api::schema::{ServiceTraffic, Services, TrafficSummary, Unit, encode};
 use clap::{Args, ValueEnum, builder::PossibleValuesParser};
 use problem::{Error, Exit};
-use sys::text::counted;
+use sys::text::pluralize;
 use tokio::time::{Instant, sleep_until};
 
 use super::{
@@ -14,17 +14,17 @@ use super::{
     services::suggestion,
     traffic::{
         self,
-        coverage::{self, Figures},
+        coverage::{self, StatsKind},
         percent,
     },
 };
 use crate::{
-    api_client::{address::Connection, agent::Agent},
+    api_client::{address::Connection, agent::AgentClient},
     terminal::{
-        output::{Output, tell},
+        output::{Output, print_message},
         screen::{Input, Screen},
         table::Table,
-        text::{figure, printable, printable_message, some_of},
+        text::{abbreviated_list, format_number, printable, printable_message},
         viewport::Frame,
     },
 };
@@ -77,10 +77,10 @@ struct Sample {
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
-    let agent = Agent::of(&options.connection)?;
+    let agent = AgentClient::from_connection(&options.connection)?;
     let name = options.name.as_deref();
     if options.json && name.is_none() {
-        let document = agent.traffic_document(&options.window, None).await?;
+        let document = agent.traffic_response(&options.window, None).await?;
         document.read()?;
         output.json(&document.text)?;
         return Ok(Exit::Ok);
@@ -97,12 +97,12 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         follow(&agent, options, first, screen).await?;
     } else {
         output.table(&table(&first.summary, options.sort))?;
-        notes(&first).iter().for_each(|note| tell(note));
+        notes(&first).iter().for_each(|note| print_message(note));
     }
     Ok(Exit::Ok)
 }
 
-async fn sample(agent: &Agent, window: &str, name: Option<&str>) -> Result<Sample, Error> {
+async fn sample(agent: &AgentClient, window: &str, name: Option<&str>) -> Result<Sample, Error> {
     let mut summary = agent.traffic(window, None).await?;
     let Services { services, .. } = agent.services().await?;
     let mut down = traffic::down(&services, &summary.services);
@@ -136,7 +136,7 @@ async fn sample(agent: &Agent, window: &str, name: Option<&str>) -> Result<Sampl
 }
 
 async fn sample_at(
-    agent: &Agent,
+    agent: &AgentClient,
     window: &str,
     name: Option<&str>,
     at: Instant,
@@ -146,7 +146,7 @@ async fn sample_at(
 }
 
 /// Returns the time at which the agent will have new statistics.
-fn due(latest: &Result<Sample, Error>) -> Instant {
+fn next_refresh(latest: &Result<Sample, Error>) -> Instant {
     let millis = latest
         .as_ref()
         .map_or(0, |sample| sample.summary.refresh_ms);
@@ -156,14 +156,14 @@ fn due(latest: &Result<Sample, Error>) -> Instant {
 /// Shows each new sample until the user quits. While the agent is unreachable, shows the error
 /// instead of old statistics.
 async fn follow(
-    agent: &Agent,
+    agent: &AgentClient,
     options: &Options,
     first: Sample,
     mut screen: Screen,
 ) -> Result<(), Error> {
     let (mut window, mut sort, mut latest) = (&*options.window, options.sort, Ok(first));
     let name = options.name.as_deref();
-    let mut next = Box::pin(sample_at(agent, window, name, due(&latest)));
+    let mut next = Box::pin(sample_at(agent, window, name, next_refresh(&latest)));
     loop {
         screen.draw(|width| match &latest {
             Ok(sample) => frame(sample, sort, width),
@@ -175,13 +175,13 @@ async fn follow(
         tokio::select! {
             received = &mut next => {
                 latest = received;
-                next = Box::pin(sample_at(agent, window, name, due(&latest)));
+                next = Box::pin(sample_at(agent, window, name, next_refresh(&latest)));
             }
             input = screen.input() => match input {
                 Input::End | Input::Letter(b'q') => return Ok(()),
-                Input::Letter(b's') => sort = after(Column::value_variants(), sort),
+                Input::Letter(b's') => sort = next_in_cycle(Column::value_variants(), sort),
                 Input::Letter(b'w') => {
-                    window = after(&WINDOWS.map(|(name, _)| name), window);
+                    window = next_in_cycle(&WINDOWS.map(|(name, _)| name), window);
                     next = Box::pin(sample_at(agent, window, name, Instant::now()));
                 }
                 Input::Letter(_) | Input::Redraw => {}
@@ -191,7 +191,7 @@ async fn follow(
 }
 
 /// Returns the next choice, and the first one after the last.
-fn after<T: Copy + PartialEq>(choices: &[T], current: T) -> T {
+fn next_in_cycle<T: Copy + PartialEq>(choices: &[T], current: T) -> T {
     let position = choices.iter().position(|choice| *choice == current);
     choices[position.map_or(0, |index| (index + 1) % choices.len())]
 }
@@ -205,7 +205,7 @@ fn frame(sample: &Sample, sort: Column, width: usize) -> Frame {
         "last {} on {} of {}, by {}   w: window  s: sort  q: quit",
         window.map_or("?", |(name, _)| name),
         hosts.filter(|host| host.missing.is_none()).count(),
-        counted(summary.hosts.len(), "host"),
+        pluralize(summary.hosts.len(), "host"),
         format!("{sort:?}").to_lowercase(),
     );
     let mut head = [vec![heading], notes(sample), vec![String::new()]].concat();
@@ -231,7 +231,7 @@ fn notes(
 ) -> Vec<String> {
     let mut notes = Vec::new();
     if !down.is_empty() {
-        notes.push(format!("down: {}", some_of(down)));
+        notes.push(format!("down: {}", abbreviated_list(down)));
     }
     let (mut failing, mut waiting) = (Vec::new(), Vec::new());
     let mut names_by_gap = BTreeMap::<_, Vec<_>>::new();
@@ -248,18 +248,18 @@ fn notes(
         }
     }
     if !failing.is_empty() {
-        notes.push(format!("failing calls: {}", some_of(&failing)));
+        notes.push(format!("failing calls: {}", abbreviated_list(&failing)));
     }
     if !waiting.is_empty() {
         notes.push(format!(
             "requests that wait for over 1 s: {}",
-            some_of(&waiting)
+            abbreviated_list(&waiting)
         ));
     }
-    notes.extend(coverage::gaps(summary, Figures::Latency));
+    notes.extend(coverage::gaps(summary, StatsKind::Latency));
     notes.extend_from_slice(hints);
     for (gap, names) in names_by_gap {
-        let (names, gap) = (some_of(&names), printable(gap));
+        let (names, gap) = (abbreviated_list(&names), printable(gap));
         notes.push(format!("* {names}: errors do not include {gap}"));
     }
     notes
@@ -285,7 +285,7 @@ fn table(summary: &TrafficSummary, sort: Column) -> Table {
             Unit::Requests => " req/s",
             Unit::Connections => " conn/s",
         };
-        let cell = |value: Option<f64>, unit| value.map(|value| figure(value) + unit);
+        let cell = |value: Option<f64>, unit| value.map(|value| format_number(value) + unit);
         let mut errors = percent(service.error_share);
         if !errors.is_empty() && !service.unseen_errors.is_empty() {
             errors.push('*');
@@ -297,7 +297,7 @@ fn table(summary: &TrafficSummary, sort: Column) -> Table {
             cell(service.p50_ms, " ms"),
             cell(service.p99_ms, " ms"),
             Some(service.open.to_string()),
-            Some(curve(&service.curve)),
+            Some(sparkline(&service.curve)),
         ];
         table.row(cells.map(Option::unwrap_or_default));
     }
@@ -305,7 +305,7 @@ fn table(summary: &TrafficSummary, sort: Column) -> Table {
 }
 
 /// Draws a sparkline with one bar per two rates. Only a rate of zero has the lowest bar.
-fn curve(rates: &[f64]) -> String {
+fn sparkline(rates: &[f64]) -> String {
     let sums = Vec::from_iter(rates.chunks(2).map(|pair| pair.iter().sum::<f64>()));
     let highest = sums.iter().copied().fold(f64::MIN_POSITIVE, f64::max);
     let bar = |sum: &f64| BARS[(sum / highest * 7.0).ceil() as usize];

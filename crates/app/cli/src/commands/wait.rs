@@ -5,24 +5,24 @@ use std::time::Duration;
 use api::schema::{Instance, Services, WaitOutcome, Waited, WaitedInstance};
 use clap::Args;
 use problem::{Error, Exit};
-use sys::text::values::print_duration;
+use sys::text::values::format_duration;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    drain::{duration_up_to, tell_of_sessions},
+    drain::{duration_up_to, note_sticky_sessions},
     projects,
 };
 use crate::{
     api_client::{
         address::Connection,
-        agent::Agent,
-        queries::Goal,
-        retry::Retry,
+        agent::AgentClient,
+        queries::WaitCondition,
+        retry::RetryPolicy,
         subject::{ONLY_LOCAL_NAMES, Subject},
     },
     terminal::{
-        output::{Colour, Output, tell},
-        text::{millis, printable, some_of},
+        output::{Colour, Output, print_message},
+        text::{abbreviated_list, format_millis, printable},
     },
 };
 
@@ -32,7 +32,7 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Retry policy for an agent that has just been started, for example by the previous line of a
 /// script.
-const AGENT_START: Retry = Retry {
+const AGENT_START_RETRY: RetryPolicy = RetryPolicy {
     within: Duration::from_secs(5),
     interval: Duration::from_millis(100),
 };
@@ -63,24 +63,24 @@ pub struct Options {
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
-    let agent = Agent::of(&options.connection)?;
+    let agent = AgentClient::from_connection(&options.connection)?;
     await_agent(&agent, options.timeout).await?;
-    let subject = Subject::of(&agent, &options.subject).await;
+    let subject = Subject::resolve(&agent, &options.subject).await;
     let until = Instant::now() + options.timeout;
     let removed = subject.removed().filter(|_| options.gone);
     let selector = removed.map_or_else(|| subject.selector(), |container| &container.id);
     if subject.is_unknown_name() && removed.is_none() {
-        tell_of_full_names(&agent, &options.subject).await;
+        suggest_full_names(&agent, &options.subject).await;
     }
     let document = tokio::select! {
-        document = agent.wait(selector, options.goal(), options.timeout) => document,
+        document = agent.wait(selector, options.condition(), options.timeout) => document,
         id = await_container(&agent, &options.subject), if subject.is_unknown_name() && removed.is_none() => {
-            agent.wait(&id, options.goal(), until.saturating_duration_since(Instant::now())).await
+            agent.wait(&id, options.condition(), until.saturating_duration_since(Instant::now())).await
         }
     }?;
     let waited = document.read()?;
     if let Some(notice) = options.notice(&subject, &waited) {
-        tell(&notice);
+        print_message(&notice);
     }
     if options.json {
         output.json(&document.text)?;
@@ -89,7 +89,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     }
     for WaitedInstance { instance, .. } in &waited.instances {
         if options.gone && instance.is_draining() {
-            tell_of_sessions(instance);
+            note_sticky_sessions(instance);
         }
     }
     Ok(match waited.outcome {
@@ -101,15 +101,15 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 }
 
 /// Returns once the agent responds in any way.
-async fn await_agent(agent: &Agent, timeout: Duration) -> Result<(), Error> {
-    let within = AGENT_START.within.min(timeout);
+async fn await_agent(agent: &AgentClient, timeout: Duration) -> Result<(), Error> {
+    let within = AGENT_START_RETRY.within.min(timeout);
     let reach = async || match agent.overview().await {
         Err(error) if error.exit == Exit::Unreachable => Err(error),
         _ => Ok(()),
     };
-    Retry {
+    RetryPolicy {
         within,
-        ..AGENT_START
+        ..AGENT_START_RETRY
     }
     .run(reach, |_| true)
     .await
@@ -117,22 +117,22 @@ async fn await_agent(agent: &Agent, timeout: Duration) -> Result<(), Error> {
 
 /// Suggests the qualified service names that the user may mean. The wait still uses the exact name,
 /// whose service may be about to start.
-async fn tell_of_full_names(agent: &Agent, word: &str) {
+async fn suggest_full_names(agent: &AgentClient, word: &str) {
     let Ok(Services { services, .. }) = agent.services().await else {
         return;
     };
     let mut names = projects::select(word, &services);
     names.retain(|name| *name != word);
     if !names.is_empty() {
-        let names = some_of(&Vec::from_iter(names.into_iter().map(str::to_owned)));
-        tell(&format!(
+        let names = abbreviated_list(&Vec::from_iter(names.into_iter().map(str::to_owned)));
+        print_message(&format!(
             "waiting for exactly the name {word:?}; a service of a project needs its full name: {names}"
         ));
     }
 }
 
 /// Returns the ID of the container with this name, once there is one: Compose may still be pulling its image.
-async fn await_container(agent: &Agent, name: &str) -> String {
+async fn await_container(agent: &AgentClient, name: &str) -> String {
     loop {
         sleep(SEARCH_INTERVAL).await;
         if let Some(container) = Subject::look_up(agent, name).await.container() {
@@ -142,8 +142,8 @@ async fn await_container(agent: &Agent, name: &str) -> String {
 }
 
 impl Options {
-    fn goal(&self) -> Goal<'_> {
-        Goal {
+    fn condition(&self) -> WaitCondition<'_> {
+        WaitCondition {
             version: self.version.as_deref(),
             count: self.count,
             is_gone: self.gone,
@@ -155,7 +155,7 @@ impl Options {
         if waited.instances.is_empty() && subject.is_unknown_name() {
             return Some(ONLY_LOCAL_NAMES.to_owned());
         }
-        let (name, container) = (&self.subject, subject.namesake()?);
+        let (name, container) = (&self.subject, subject.container_with_name()?);
         let mut instances = waited.instances.iter().map(|waited| &waited.instance);
         let is_healthy =
             instances.any(|instance| instance.id == container.id && instance.is_alive());
@@ -176,7 +176,7 @@ impl Options {
         // The instances as users name them: `orders 1.4.2`.
         let mut subject = self.subject.clone();
         subject.extend(self.version.iter().map(|version| format!(" {version}")));
-        let (subject, timeout) = (printable(&subject), print_duration(self.timeout));
+        let (subject, timeout) = (printable(&subject), format_duration(self.timeout));
         let mut lines = Vec::new();
         let instances = waited.instances.iter();
         let mut alive = instances.filter(|waited| waited.instance.is_alive());
@@ -211,7 +211,8 @@ impl Options {
             ("routed by", "not confirmed to be routed by")
         };
         let hosts = waited.hosts.iter();
-        let hosts = hosts.map(|host| format!("{} after {}", host.name, millis(host.after_ms)));
+        let hosts =
+            hosts.map(|host| format!("{} after {}", host.name, format_millis(host.after_ms)));
         lines.extend(output.hosts(Colour::Green, routed, &Vec::from_iter(hosts)));
         lines.extend(output.hosts(Colour::Red, not_routed, &waited.unconfirmed));
         let mut instances = waited.instances.iter().map(|waited| &waited.instance);
@@ -231,7 +232,7 @@ fn name_and_role(waited: &WaitedInstance) -> String {
 
 fn line(waited: &WaitedInstance) -> String {
     let (id, host) = (&waited.instance.id, &waited.instance.hostname);
-    let mut line = format!("  {id} on {host} is {}", waited.instance.shown_status());
+    let mut line = format!("  {id} on {host} is {}", waited.instance.display_status());
     line.extend(waited.reason.iter().map(|reason| format!(": {reason}")));
     printable(&line)
 }
@@ -264,8 +265,8 @@ mod tests {
         );
         let (agent, mut heads_rx) = scripted::agent(Script::json(&document)).await;
         let mut options = options(arguments);
-        options.connection.addr = Some(agent.place.address.to_string());
-        let mut output = Output::kept();
+        options.connection.addr = Some(agent.endpoint.address.to_string());
+        let mut output = Output::buffer();
         let exit = run(&options, &mut output).await.unwrap();
         let heads = std::iter::from_fn(|| heads_rx.try_recv().ok());
         let head = heads.last().unwrap();

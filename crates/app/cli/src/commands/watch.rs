@@ -12,20 +12,20 @@ use super::until_interrupted;
 use crate::{
     api_client::{
         address::Connection,
-        agent::Agent,
+        agent::AgentClient,
         events::{Event, Subscription},
     },
     terminal::{
-        output::{Colour, Notices, Output, stdout_closed, tell},
-        text::{millis, printable, to_millis},
-        wrap::columns,
+        output::{Colour, Notices, Output, print_message, stdout_closed},
+        text::{format_millis, format_timestamp_millis, printable},
+        wrap::display_width,
     },
 };
 
 /// First and longest delay between attempts to reconnect.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 /// Message for the event `reset`.
-const MISSED: &str =
+const MISSED_CHANGES_MESSAGE: &str =
     "some changes are missing: the agent restarted, or there were too many at once";
 
 /// Command line options.
@@ -42,7 +42,7 @@ pub struct Options {
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
-    let agent = Agent::of(&options.connection)?;
+    let agent = AgentClient::from_connection(&options.connection)?;
     tokio::select! {
         outcome = until_interrupted(options.watch(&agent, output)) => outcome,
         () = stdout_closed() => Ok(Exit::Ok),
@@ -52,7 +52,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 impl Options {
     /// Prints changes forever. Fails if the first connection fails, or if the agent rejects a later
     /// one.
-    async fn watch(&self, agent: &Agent, output: &mut Output) -> Result<Exit, Error> {
+    async fn watch(&self, agent: &AgentClient, output: &mut Output) -> Result<Exit, Error> {
         let mut changes = agent.changes(None).await?;
         // A new connection resumes after the last received event.
         let mut last_id = None;
@@ -77,13 +77,13 @@ impl Options {
     async fn show(
         &self,
         event: &Event,
-        agent: &Agent,
+        agent: &AgentClient,
         down: &mut DownInstances,
         output: &mut Output,
     ) -> Result<(), Error> {
         let is_wanted = |name: &String| self.service.as_ref().is_none_or(|wanted| wanted == name);
         match event.name.as_str() {
-            "reset" => tell(MISSED),
+            "reset" => print_message(MISSED_CHANGES_MESSAGE),
             "change" => match sys::json::decode::<Change>(&event.data) {
                 Ok(change) if !is_wanted(&change.instance.name) => {}
                 // Line ends in JSON can only occur between tokens.
@@ -92,7 +92,7 @@ impl Options {
                     let was_down = down.follow(&mut change, agent).await;
                     output.lines(&[line(&change, was_down, output)])?;
                 }
-                Err(error) => tell(&format!("cannot read a change: {error}")),
+                Err(error) => print_message(&format!("cannot read a change: {error}")),
             },
             _ => {}
         }
@@ -108,7 +108,7 @@ struct DownInstances(BTreeSet<(String, String)>);
 impl DownInstances {
     /// Marks the change's instance as down if its host is dead. Returns whether it was down before,
     /// which matters only if it was a tombstone.
-    async fn follow(&mut self, change: &mut Change, agent: &Agent) -> bool {
+    async fn follow(&mut self, change: &mut Change, agent: &AgentClient) -> bool {
         let instance = &mut change.instance;
         let key = (instance.hostname.clone(), instance.id.clone());
         if !(change.derived && instance.is_gone()) {
@@ -131,22 +131,22 @@ impl DownInstances {
 }
 
 async fn reconnect(
-    agent: &Agent,
+    agent: &AgentClient,
     cause: &str,
     last_id: Option<&str>,
     backoff: &mut Backoff,
 ) -> Result<Subscription, Error> {
-    let (lost, place) = (Instant::now(), &agent.place);
-    tell(&format!(
+    let (lost, place) = (Instant::now(), &agent.endpoint);
+    print_message(&format!(
         "lost the connection to {place}: {cause}; reconnecting"
     ));
     let mut notices = Notices::default();
     loop {
-        sleep(backoff.next_pause()).await;
+        sleep(backoff.next_delay()).await;
         match agent.changes(last_id).await {
             Ok(changes) => {
-                let away = millis(lost.elapsed().as_secs_f64() * 1000.0);
-                tell(&format!("reconnected after {away}"));
+                let away = format_millis(lost.elapsed().as_secs_f64() * 1000.0);
+                print_message(&format!("reconnected after {away}"));
                 return Ok(changes);
             }
             // A rejected client stays rejected, so do not retry.
@@ -171,16 +171,16 @@ fn line(change: &Change, was_down: bool, output: &Output) -> String {
     let previous = change.previous.as_ref();
     let previous = printable(previous.map_or("new", |status| output.status(status, was_down)));
     let taken = match change.latency_ms {
-        Some(latency) => format!("after {}", millis(latency.max(0.0))),
+        Some(latency) => format!("after {}", format_millis(latency.max(0.0))),
         None if change.derived => "inferred by this agent".to_owned(),
         None => String::new(),
     };
-    let at = printable(&to_millis(&change.at));
+    let at = printable(&format_timestamp_millis(&change.at));
     let status = output.paint(colour, &status);
     let transition = format!("{previous} → {status}  {taken}");
     // The widths are fixed, since later lines are not known yet.
     let line = format!("{at}  {name:20}  {id:14}  {host:16}  {transition}");
-    match columns(&line) <= output.width {
+    match display_width(&line) <= output.width {
         true => line.trim_end().to_owned(),
         false => format!("{at}  {name} {id} on {host}\n{}", transition.trim_end()),
     }
@@ -213,7 +213,7 @@ mod tests {
             connection: Connection::default(),
             json,
         };
-        let mut output = Output::kept();
+        let mut output = Output::buffer();
         output.width = 200;
         let second = async {
             heads_rx.recv().await.unwrap();

@@ -8,7 +8,7 @@ use std::{
 use compose::files::names::MAIN_NAMES;
 use multi_host::project::Settings;
 use net::api_beacon;
-use problem::{Problem, shell_word};
+use problem::{Problem, shell_quote};
 use sys::files::user_file;
 
 use crate::packaged::SETTINGS_FILE;
@@ -62,9 +62,9 @@ fn advice(directory: &Path, args: &[String]) -> Option<Problem> {
     let name = file.file_name()?.to_string_lossy();
     let text = user_file::read(&file, FILE_BYTES_MAX).ok()?;
     let settings = Settings::parse(&name, &text);
-    let destination = shell_word(&settings.hosts.first()?.0);
+    let destination = shell_quote(&settings.hosts.first()?.0);
     // Quoted twice: for the local shell, and for the remote one.
-    let args = Vec::from_iter(args.iter().map(|arg| shell_word(&shell_word(arg)))).join(" ");
+    let args = Vec::from_iter(args.iter().map(|arg| shell_quote(&shell_quote(arg)))).join(" ");
     let problem = Problem::failed("agent", "no agent is running on this machine")
         .fix(format!("run the command on a host from {name}"))
         .run(format!("{ssh} {destination} {sidecar} {args}"));

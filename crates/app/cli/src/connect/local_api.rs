@@ -4,17 +4,17 @@
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use api::{
-    http::{self, Access, Api, EventLog, Hosts, Role},
+    http::{self, Access, Api, EventLog, HostListCache, Role},
     local_status::LocalStatus,
     schema::{Plane, StandInDirectory},
 };
 use cluster_state::{
-    route_ack::{Applied, Confirmation},
+    route_ack::{AckResult, Confirmation},
     writer::RoutingRequest,
 };
 use config::Config;
-use guest::{Outputs, Serving, StatusReader};
-use net::{api_beacon, api_entrance::ApiEntrance};
+use guest::{GuestOutputs, GuestPublisher, StatusReader};
+use net::{api_alias::ApiAlias, api_beacon};
 use proxy::plane::Reports;
 use sys::journal::Cursor;
 use tokio::{net::TcpListener, sync::mpsc};
@@ -32,7 +32,7 @@ pub(super) struct LocalApi {
 impl LocalApi {
     pub(super) fn new(
         config: &Config,
-        outputs: &Outputs,
+        outputs: &GuestOutputs,
         status_reader: StatusReader,
         (planes, calls): (Reports, HostTraffic),
         stand_in_directory: Option<PathBuf>,
@@ -42,7 +42,10 @@ impl LocalApi {
         sys::task::spawn(event_log.clone().run(Cursor::new(&outputs.changes)));
         let (routing_tx, routing_rx) = mpsc::channel(1);
         let api = Api {
-            hosts: Arc::new(Hosts::new(views_rx.clone(), outputs.members_tx.subscribe())),
+            hosts: Arc::new(HostListCache::new(
+                views_rx.clone(),
+                outputs.members_tx.subscribe(),
+            )),
             views_rx,
             local: LocalStatus {
                 problems: problem::current,
@@ -51,9 +54,9 @@ impl LocalApi {
                 ..LocalStatus::idle()
             },
             envoy_v1: http::EnvoyV1 {
-                bind: Serving::BIND,
+                bind: GuestPublisher::BIND,
                 use_hostnames: false,
-                entrance: ApiEntrance::new(config.http_bind, 0),
+                entrance: ApiAlias::new(config.http_bind, 0),
             },
             routing_tx,
             history: Default::default(),
@@ -64,11 +67,11 @@ impl LocalApi {
             access: Arc::new(Access::new(None, false, vec!["localhost".to_owned()])),
             tls: None,
             metrics: Arc::new(String::new),
-            ready_rx: outputs.awaited_tx.subscribe(),
+            ready_rx: outputs.pending_tx.subscribe(),
             event_log,
             proxy: Plane {
-                plane: drivers::kinds::Kind::Builtin.name().into(),
-                bind_ip: Some(Serving::BIND),
+                plane: drivers::kinds::DataPlaneKind::Builtin.name().into(),
+                bind_ip: Some(GuestPublisher::BIND),
                 stand_ins: stand_in_directory.map(|directory| StandInDirectory {
                     path: directory.display().to_string(),
                     container: sys::process::container::own_id(),
@@ -76,9 +79,9 @@ impl LocalApi {
                 }),
             },
             engine: None,
-            page: Arc::new(http::Page::load(None)),
+            page: Arc::new(http::WebUi::load(None)),
             profiler: None,
-            settings: config::print::document(config).into(),
+            settings: config::print::settings_response(config).into(),
             encrypted: Arc::new(|| true),
             role: Role::Guest(status_reader),
         };
@@ -94,7 +97,7 @@ impl LocalApi {
     pub(super) async fn start(self, wanted: SocketAddr) {
         let bound = match TcpListener::bind(wanted).await {
             Ok(listener) => Ok(listener),
-            Err(_) => TcpListener::bind((Serving::BIND, 0)).await,
+            Err(_) => TcpListener::bind((GuestPublisher::BIND, 0)).await,
         };
         let (listener, address) = match bound
             .and_then(|listener| Ok((listener.local_addr()?, listener)))
@@ -128,9 +131,9 @@ async fn confirm_routes(host: String, mut routing_rx: mpsc::Receiver<RoutingRequ
             after: Duration::ZERO,
         };
         // The client may have disconnected.
-        let _ = request.applied_tx.send(Applied {
+        let _ = request.applied_tx.send(AckResult {
             confirmed: vec![own],
-            ..Applied::default()
+            ..AckResult::default()
         });
     }
 }

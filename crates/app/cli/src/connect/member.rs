@@ -11,36 +11,36 @@ use std::{
 
 use api::schema::{Plane, Routes, ServiceState, ServiceSummary};
 use catalog::Protocol;
-use guest::{MemberPort, MemberService, Outputs, PortForward};
+use guest::{GuestOutputs, MemberPort, MemberService, PortForward};
 use problem::{Error, Exit, Problem};
 use routes::PortKey;
 use routes::View;
 
 use crate::api_client::{
-    address::{Connection, reachable},
-    agent::Agent,
+    address::{Connection, connect_address},
+    agent::AgentClient,
 };
 
 /// Interval at which the agent is asked for services and routes. Its proxy follows the instances at once.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Time for an agent that has just started to get its routes.
-const START_PATIENCE: Duration = Duration::from_secs(8);
+const START_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The agent of this host.
 #[derive(Debug)]
 pub(super) struct Member {
-    agent: Agent,
+    agent: AgentClient,
     pub(super) hostname: String,
     plane: Plane,
     /// The project ports that the agent's proxy serves for this process, with their addresses.
-    loans: Vec<(String, PortKey, SocketAddr)>,
+    shared_ports: Vec<(String, PortKey, SocketAddr)>,
 }
 
 impl Member {
     /// Returns `None` if no agent runs on this host.
     pub(super) async fn find() -> Result<Option<Self>, Error> {
-        let agent = Agent::of(&Connection::default())?;
-        if !agent.place.is_this_host() {
+        let agent = AgentClient::from_connection(&Connection::default())?;
+        if !agent.endpoint.is_this_host() {
             return Ok(None);
         }
         let overview = match agent.overview().await {
@@ -51,12 +51,16 @@ impl Member {
             agent,
             hostname: overview.hostname,
             plane: overview.proxy,
-            loans: Vec::new(),
+            shared_ports: Vec::new(),
         }))
     }
 
     /// Publishes the local ports, until the proxy refuses one.
-    pub(super) async fn follow(mut self, forwards: Vec<PortForward>, outputs: Outputs) -> Error {
+    pub(super) async fn follow(
+        mut self,
+        forwards: Vec<PortForward>,
+        outputs: GuestOutputs,
+    ) -> Error {
         let (mut published, started) = (None, Instant::now());
         loop {
             match self.services().await {
@@ -69,7 +73,7 @@ impl Member {
                         published = Some(services);
                     }
                 }
-                Err(failure) if published.is_none() && started.elapsed() > START_PATIENCE => {
+                Err(failure) if published.is_none() && started.elapsed() > START_TIMEOUT => {
                     return failure;
                 }
                 // Keep the ports while the agent is unavailable: its proxy outlives it.
@@ -108,27 +112,31 @@ impl Member {
             for port in ports {
                 let is_forwarded = forwards
                     .iter()
-                    .any(|forward| forward.means(name, port.key.1));
+                    .any(|forward| forward.covers(name, port.key.1));
                 if port.is_named && is_forwarded {
-                    port.address = Some(self.loan(name, port.key).await?);
+                    port.address = Some(self.shared_port_address(name, port.key).await?);
                 } else if !port.is_named && port.is_routed && (is_forwarded || forwards.is_empty())
                 {
                     let none = "this host serves no service ports: SIDECAR_PROXY is none";
                     let bind = self.plane.bind_ip.ok_or_else(|| Error::msg(none))?;
-                    port.address = Some(reachable(SocketAddr::new(bind, port.key.1)));
+                    port.address = Some(connect_address(SocketAddr::new(bind, port.key.1)));
                 }
             }
         }
         Ok(())
     }
 
-    async fn loan(&mut self, service: &str, port: PortKey) -> Result<SocketAddr, Error> {
-        let mut loans = self.loans.iter();
+    async fn shared_port_address(
+        &mut self,
+        service: &str,
+        port: PortKey,
+    ) -> Result<SocketAddr, Error> {
+        let mut loans = self.shared_ports.iter();
         if let Some((.., address)) = loans.find(|loan| loan.0 == service && loan.1 == port) {
             return Ok(*address);
         }
         let address = self.lend(service, port).await?;
-        self.loans.push((service.to_owned(), port, address));
+        self.shared_ports.push((service.to_owned(), port, address));
         Ok(address)
     }
 
@@ -137,7 +145,7 @@ impl Member {
         let none = "the agent has no state directory, so its proxy serves no projects: set SIDECAR_STATE_DIR";
         let directory = self.plane.stand_ins.as_ref();
         let directory = directory.ok_or_else(|| Error::msg(none))?;
-        super::loan::lend(directory, service, port).await
+        super::shared_socket::share_socket(directory, service, port).await
     }
 
     #[cfg(not(target_os = "linux"))]
@@ -160,7 +168,7 @@ fn forwarded_scrape_port(
         routes::scrape_port(&|number| named().any(|port| port.key == (Protocol::Tcp, number)));
     let is_forwarded = forwards
         .iter()
-        .any(|forward| forward.names(service, number));
+        .any(|forward| forward.names_port(service, number));
     (is_forwarded && named().next().is_some()).then_some(MemberPort {
         key: (Protocol::Tcp, number),
         is_named: true,

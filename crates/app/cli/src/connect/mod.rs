@@ -5,23 +5,23 @@
 //! A guest needs no privileges and no Linux-only features, except for stand-ins, which are
 //! optional.
 
-#[cfg(target_os = "linux")]
-mod loan;
 mod local_api;
 mod member;
 mod program;
 mod report;
 mod settings;
+#[cfg(target_os = "linux")]
+mod shared_socket;
 
 use std::{ffi::OsString, pin::Pin, time::Duration};
 
 use api::http::CHANGES_MAX;
 use clap::Args;
 use guest::{
-    GuestPort, GuestStatus, Outputs, PortForward, PortState, Search, Serving, StatusReader,
-    Subscriber,
+    GuestOutputs, GuestPort, GuestPublisher, GuestStatus, MemberSearch, PortForward, PortState,
+    StatusReader, Subscriber,
 };
-use keys::{guest_connection::GuestHost, trust::Refusal};
+use keys::{guest_connection::GuestClient, trust::Rejection};
 use net::{connector::Dialer, resolver::Resolver};
 use problem::{Error, Exit, Problem};
 use proxy::{
@@ -37,14 +37,16 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use traffic::{HostTraffic, Recorder};
 
-use self::{local_api::LocalApi, member::Member, program::Stops, settings::GuestSettings};
-use crate::terminal::{Output, output::tell};
+use self::{
+    local_api::LocalApi, member::Member, program::ShutdownSignals, settings::GuestSettings,
+};
+use crate::terminal::{Output, output::print_message};
 
 /// How long to wait for the first member before running the program after `--`. Without a program,
 /// the guest waits until it is stopped.
-const PROGRAM_PATIENCE: Duration = Duration::from_secs(10);
+const FIRST_MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Capacity of the queue of the proxy's traffic samples to send to a member.
-const READINGS_MAX: usize = 16;
+const QUEUED_SAMPLES_MAX: usize = 16;
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -58,7 +60,7 @@ pub struct Options {
 }
 
 pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
-    let mut stops = Stops::listen()
+    let mut stops = ShutdownSignals::listen()
         .map_err(|error| Error::msg(format!("cannot install signal handlers: {error}")))?;
     let member = match GuestSettings::are_given() {
         true => None,
@@ -81,17 +83,17 @@ pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let _ = proxy.await;
     logging::flush();
     match end? {
-        End::Stopped(exit) => Ok(exit),
-        End::OfProgram(code) => std::process::exit(code),
+        SessionEnd::Stopped(exit) => Ok(exit),
+        SessionEnd::ProgramExited(code) => std::process::exit(code),
     }
 }
 
 /// How a session ended, if it did not fail.
-enum End {
+enum SessionEnd {
     /// Stopped by a signal.
     Stopped(Exit),
     /// The program after `--` exited with this code.
-    OfProgram(i32),
+    ProgramExited(i32),
 }
 
 /// A run of `sidecar connect` whose proxy has started.
@@ -113,9 +115,9 @@ enum Role {
 async fn connect(
     options: &Options,
     session: Session,
-    stops: &mut Stops,
+    stops: &mut ShutdownSignals,
     output: &mut Output,
-) -> Result<End, Error> {
+) -> Result<SessionEnd, Error> {
     let Session {
         mut following,
         mut status_reader,
@@ -123,7 +125,7 @@ async fn connect(
     } = session;
     let has_program = !options.program.is_empty();
     let patience = if has_program {
-        PROGRAM_PATIENCE
+        FIRST_MEMBER_TIMEOUT
     } else {
         Duration::MAX
     };
@@ -132,7 +134,7 @@ async fn connect(
             Error::msg("no cluster member responded; check this machine's network or VPN").with_exit(Exit::Unreachable)
         })?,
         failure = &mut following => return Err(failure),
-        _ = stops.next() => return Ok(End::Stopped(Exit::No)),
+        _ = stops.next() => return Ok(SessionEnd::Stopped(Exit::No)),
     };
     require_ports(&first.ports, options)?;
     // With a program, print to standard error, since standard output belongs to the program.
@@ -151,20 +153,22 @@ async fn connect(
     output.lines(&[heading])?;
     output.table(&report::table(&first.ports))?;
     if has_program {
-        sys::task::spawn(async move { tell(&following.await.to_string()) });
-        return Ok(End::OfProgram(program::run(&options.program, stops).await));
+        sys::task::spawn(async move { print_message(&following.await.to_string()) });
+        return Ok(SessionEnd::ProgramExited(
+            program::run(&options.program, stops).await,
+        ));
     }
     tokio::select! {
         never = print_changes(status_reader, first, output) => match never {},
         failure = following => Err(failure),
-        _ = stops.next() => Ok(End::Stopped(Exit::Ok)),
+        _ = stops.next() => Ok(SessionEnd::Stopped(Exit::Ok)),
     }
 }
 
 /// Returns the proxy for the local ports, and its inputs.
 fn local_proxy(
     mut options: builtin::Options,
-    outputs: &Outputs,
+    outputs: &GuestOutputs,
     shutdown: CancellationToken,
 ) -> (BuiltinPlane, Planes) {
     options.limits.drain_deadline = Duration::ZERO;
@@ -174,8 +178,11 @@ fn local_proxy(
         reports_problems: false,
         ..Planes::new(outputs.plane_views_tx.subscribe(), shutdown)
     };
-    let plane = BuiltinPlane::new(&options, Serving::BIND, None);
-    (plane.also_at(Serving::TWIN_BIND), planes)
+    let plane = BuiltinPlane::new(&options, GuestPublisher::BIND, None);
+    (
+        plane.with_secondary_address(GuestPublisher::SECONDARY_BIND),
+        planes,
+    )
 }
 
 /// Starts the proxy. Returns the session, and the task of its proxy.
@@ -184,7 +191,7 @@ fn start_on_member(
     forwards: Vec<PortForward>,
     proxy_shutdown: CancellationToken,
 ) -> (Session, JoinHandle<()>) {
-    let outputs = Outputs::new(CHANGES_MAX);
+    let outputs = GuestOutputs::new(CHANGES_MAX);
     let (plane, planes) = local_proxy(builtin::Options::default(), &outputs, proxy_shutdown);
     let session = Session {
         status_reader: outputs.status_reader(plane.status()),
@@ -200,7 +207,7 @@ fn start_guest(
     forwards: Vec<PortForward>,
     proxy_shutdown: CancellationToken,
 ) -> Result<(Session, JoinHandle<()>), Error> {
-    let outputs = Outputs::new(CHANGES_MAX);
+    let outputs = GuestOutputs::new(CHANGES_MAX);
     let stand_in_directory = settings
         .stand_ins
         .as_ref()
@@ -214,10 +221,11 @@ fn start_guest(
         ..builtin::Options::default()
     };
     let (plane, planes) = local_proxy(plane_options, &outputs, proxy_shutdown);
-    let (paths, plane_rx) = (plane.paths(), plane.status());
+    let (paths, plane_rx) = (plane.guest_tunnels(), plane.status());
     let proxy = sys::task::spawn(planes.drive(plane));
 
-    let (traffic, (member_tx, calls_rx)) = (HostTraffic::default(), mpsc::channel(READINGS_MAX));
+    let (traffic, (member_tx, calls_rx)) =
+        (HostTraffic::default(), mpsc::channel(QUEUED_SAMPLES_MAX));
     let recorder = Recorder {
         views_rx: planes.views_rx.clone(),
         sources_rx: watch::channel(Default::default()).1,
@@ -234,23 +242,23 @@ fn start_guest(
         (planes.reports, traffic.clone()),
         stand_in_directory,
     );
-    let guest = GuestHost::new(&settings.line).map_err(|error| Error::msg(error.to_string()))?;
+    let guest = GuestClient::new(&settings.line).map_err(|error| Error::msg(error.to_string()))?;
     let subscriber = Subscriber {
-        search: Search::new(guest, Dialer::new(Resolver::default()), settings.seeds()),
-        serving: Serving::new(&settings.line, forwards, outputs),
+        search: MemberSearch::new(guest, Dialer::new(Resolver::default()), settings.seeds()),
+        serving: GuestPublisher::new(&settings.line, forwards, outputs),
         paths,
         traffic,
         calls_rx,
     };
     let session = Session {
-        following: Box::pin(async { ended(subscriber.run().await) }),
+        following: Box::pin(async { rejection_error(subscriber.run().await) }),
         status_reader,
         role: Role::Guest(Box::new((local_api, settings))),
     };
     Ok((session, proxy))
 }
 
-fn ended(refusal: Refusal) -> Error {
+fn rejection_error(refusal: Rejection) -> Error {
     let problem = Problem::failed("guest", refusal.to_string())
         .fix("to get a new invitation, run this on a cluster member");
     Error::new(Exit::Refused, problem.run("sudo sidecar invite --guest"))

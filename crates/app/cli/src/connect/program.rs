@@ -15,7 +15,7 @@ use tokio::{
     signal::unix::{self, SignalKind, signal},
 };
 
-use crate::terminal::output::tell;
+use crate::terminal::output::print_message;
 
 /// The shell's exit codes for a program that cannot be run or found, and the base for one killed by
 /// a signal.
@@ -26,12 +26,12 @@ const SIGNALLED: i32 = 128;
 /// Listens for SIGTERM and SIGINT. SIGHUP keeps its action, so that a guest exits with its
 /// terminal, except under `nohup`.
 #[derive(Debug)]
-pub(super) struct Stops {
+pub(super) struct ShutdownSignals {
     terminate: unix::Signal,
     interrupt: unix::Signal,
 }
 
-impl Stops {
+impl ShutdownSignals {
     pub(super) fn listen() -> io::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
@@ -48,14 +48,14 @@ impl Stops {
 }
 
 /// Runs a program, and returns its exit code.
-pub(super) async fn run(words: &[OsString], stops: &mut Stops) -> i32 {
+pub(super) async fn run(words: &[OsString], stops: &mut ShutdownSignals) -> i32 {
     match wait_for(words, stops).await {
         Ok(status) => {
             let of_signal = status.signal().map(|signal| SIGNALLED + signal);
             status.code().or(of_signal).unwrap_or(1)
         }
         Err(error) => {
-            tell(&format!("cannot run {}: {error}", words[0].display()));
+            print_message(&format!("cannot run {}: {error}", words[0].display()));
             match error.kind() {
                 ErrorKind::NotFound => NOT_FOUND,
                 _ => NOT_RUNNABLE,
@@ -65,7 +65,7 @@ pub(super) async fn run(words: &[OsString], stops: &mut Stops) -> i32 {
 }
 
 /// Runs the program and forwards signals to it. It may still need its ports while it handles them.
-async fn wait_for(words: &[OsString], stops: &mut Stops) -> io::Result<ExitStatus> {
+async fn wait_for(words: &[OsString], stops: &mut ShutdownSignals) -> io::Result<ExitStatus> {
     let mut command = Command::new(&words[0]);
     let mut child = command.args(&words[1..]).env_remove(VARIABLE).spawn()?;
     // Install this handler only after the spawn, so that the program inherits the effect of

@@ -1,25 +1,28 @@
 //! The output of `sidecar connect`. No I/O.
 
-use catalog::Scope;
-use guest::{GuestPort, GuestStatus, PortState, Serving};
-use keys::trust::to_seconds;
+use catalog::GuestScope;
+use guest::{GuestPort, GuestPublisher, GuestStatus, PortState};
+use keys::trust::truncate_to_seconds;
 
 use crate::terminal::{table::Table, text::printable};
 
 pub(super) fn heading(name: &str, status: &GuestStatus) -> String {
-    let (only, until) = (Scope(status.only.clone()), to_seconds(status.until));
-    let nothing = nothing(status);
+    let (only, until) = (
+        GuestScope(status.only.clone()),
+        truncate_to_seconds(status.until),
+    );
+    let nothing = empty_suffix(status);
     printable(&format!("{name} may use {only} until {until}{nothing}"))
 }
 
 pub(super) fn heading_of_member(name: &str, status: &GuestStatus) -> String {
-    let nothing = nothing(status);
+    let nothing = empty_suffix(status);
     printable(&format!(
         "the proxy of {name} serves these services to all users of this host{nothing}"
     ))
 }
 
-fn nothing(status: &GuestStatus) -> &'static str {
+fn empty_suffix(status: &GuestStatus) -> &'static str {
     match status.ports.is_empty() {
         true => "; none is running",
         false => "",
@@ -62,7 +65,7 @@ fn cells(port: &GuestPort) -> [String; 3] {
     let local = match (port.local_port, port.state) {
         // Show no address: whatever listens there is not this service.
         (None, _) | (_, PortState::Taken | PortState::Closed) => "-".to_owned(),
-        (Some(local), _) => format!("{}:{local}", Serving::BIND),
+        (Some(local), _) => format!("{}:{local}", GuestPublisher::BIND),
     };
     let state = match port.problem() {
         None if port.detail.is_empty() => "served".to_owned(),

@@ -5,7 +5,7 @@ use std::{
     path::PathBuf,
 };
 
-use config::{Config, Flags, Purpose, environment, unusable, user_directories};
+use config::{Config, Flags, ResolvePurpose, environment, invalid_config_error, user_directories};
 use keys::{
     guest_line::GuestLine,
     token::{JoinToken, VARIABLE},
@@ -17,7 +17,7 @@ const SEEDS: &str = "SIDECAR_SEEDS";
 const STATE_DIR: &str = "SIDECAR_STATE_DIR";
 const HTTP_BIND: &str = "SIDECAR_HTTP_BIND";
 const LEVEL: &str = "SIDECAR_LOGGING_LEVEL";
-const SHARED: [&str; 6] = [
+const SHARED_VARIABLES: [&str; 6] = [
     SEEDS,
     STATE_DIR,
     HTTP_BIND,
@@ -27,19 +27,19 @@ const SHARED: [&str; 6] = [
 ];
 /// Directory of the socket for stand-ins, below the state directory. It differs from an agent's, as
 /// both may share a state directory.
-const STAND_INS: &str = "guest";
+const STAND_INS_DIR: &str = "guest";
 
 #[derive(Debug)]
 pub(super) struct GuestSettings {
     pub(super) line: GuestLine,
     pub(super) config: Config,
     /// `None` if this guest serves no stand-ins.
-    pub(super) stand_ins: Option<HeldDirectory>,
+    pub(super) stand_ins: Option<LockedDirectory>,
 }
 
 /// A directory that no other guest uses while this one runs.
 #[derive(Debug)]
-pub(super) struct HeldDirectory {
+pub(super) struct LockedDirectory {
     pub(super) directory: PathBuf,
     _lock: File,
 }
@@ -70,7 +70,8 @@ impl GuestSettings {
         })?;
 
         let mut variables = all.clone();
-        variables.retain(|name, value| SHARED.contains(&name.as_str()) && !value.is_empty());
+        variables
+            .retain(|name, value| SHARED_VARIABLES.contains(&name.as_str()) && !value.is_empty());
         let level = if has_program { "warn" } else { "info" };
         let state_home = user_directories::state_home(&all).unwrap_or_default();
         for (name, default) in [
@@ -84,14 +85,17 @@ impl GuestSettings {
         let seeds = variables.get(SEEDS).into_iter().chain(&line.seeds);
         let seeds = Vec::from_iter(seeds.map(String::as_str)).join(",");
         variables.insert(SEEDS.to_owned(), seeds);
-        let config = Config::resolve_for(Purpose::Keyless, &Flags::new(), &variables, "guest");
-        let config = config.map_err(|errors| Error::usage(unusable(&errors).to_string()))?;
+        let config =
+            Config::resolve_for(ResolvePurpose::Keyless, &Flags::new(), &variables, "guest");
+        let config =
+            config.map_err(|errors| Error::usage(invalid_config_error(&errors).to_string()))?;
         let directory = config
             .state_dir
             .as_ref()
             .filter(|_| cfg!(target_os = "linux"));
         Ok(Self {
-            stand_ins: directory.and_then(|directory| hold(directory.join(STAND_INS))),
+            stand_ins: directory
+                .and_then(|directory| lock_directory(directory.join(STAND_INS_DIR))),
             line,
             config,
         })
@@ -108,11 +112,11 @@ impl GuestSettings {
 
 /// Creates and locks the directory. Returns `None` if the user cannot write there, or another guest
 /// holds it; `sidecar compose` reports that.
-fn hold(directory: PathBuf) -> Option<HeldDirectory> {
+fn lock_directory(directory: PathBuf) -> Option<LockedDirectory> {
     fs::create_dir_all(&directory).ok()?;
     let lock = File::open(&directory).ok()?;
     lock.try_lock().ok()?;
-    Some(HeldDirectory {
+    Some(LockedDirectory {
         directory,
         _lock: lock,
     })

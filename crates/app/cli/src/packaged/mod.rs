@@ -2,7 +2,7 @@
 //! reads.
 //!
 //! The same host may run an agent by hand or in a container, so each command first determines the
-//! [`Role`] of the service.
+//! [`ServiceRole`] of the service.
 
 mod unit;
 
@@ -14,12 +14,12 @@ use std::{
 
 use config::{
     AgentFlags, Config, ConfigError,
-    service::{PART, RESTART, ServiceSettings},
+    service::{PART, RESTART_COMMAND, ServiceSettings},
 };
 use net::api_beacon;
 use problem::{Finding, Problem};
 
-use self::unit::{State, Unit};
+use self::unit::{Unit, UnitState};
 
 /// The agent's environment file, at the path that the package and its unit use.
 pub(crate) const SETTINGS_FILE: &str = "/etc/default/sidecar";
@@ -27,7 +27,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// How the systemd service relates to the agent that a command is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Role {
+pub(crate) enum ServiceRole {
     /// The service is the running agent.
     Running,
     /// No agent is running, and the shell has no settings for one, so the user means the service.
@@ -40,8 +40,8 @@ pub(crate) enum Role {
 
 /// The systemd service `sidecar` and its settings.
 #[derive(Debug)]
-pub(crate) struct Packaged {
-    pub(crate) role: Role,
+pub(crate) struct PackagedService {
+    pub(crate) role: ServiceRole,
     /// Whether the shell has no settings, so that those of the service take their place.
     replaces_shell: bool,
     is_failing: bool,
@@ -51,7 +51,7 @@ pub(crate) struct Packaged {
     restart: Option<Problem>,
 }
 
-impl Packaged {
+impl PackagedService {
     /// Inspects the service. Returns `None` on a host without the settings file, or with a unit
     /// that reads no file. `has_answered` says that the command has reached an agent.
     pub(crate) async fn find(flags: &AgentFlags, has_answered: bool) -> Option<Self> {
@@ -60,17 +60,18 @@ impl Packaged {
         unit.files.first()?;
         let (agents, is_bare) = (api_beacon::published().len(), !flags.has_settings());
         let role = match unit.state {
-            State::Running if agents <= 1 || is_bare => Role::Running,
-            _ if has_answered || agents > 0 => Role::Other,
-            State::Stopped | State::Failing if is_bare => Role::Next,
-            _ => Role::Beside,
+            UnitState::Running if agents <= 1 || is_bare => ServiceRole::Running,
+            _ if has_answered || agents > 0 => ServiceRole::Other,
+            UnitState::Stopped | UnitState::Failing if is_bare => ServiceRole::Next,
+            _ => ServiceRole::Beside,
         };
         let settings = read(&unit);
         Some(Self {
             role,
-            replaces_shell: is_bare && matches!(role, Role::Running | Role::Next),
-            is_failing: unit.state == State::Failing,
-            restart: restart(&unit, settings.as_ref().ok()).filter(|_| role == Role::Running),
+            replaces_shell: is_bare && matches!(role, ServiceRole::Running | ServiceRole::Next),
+            is_failing: unit.state == UnitState::Failing,
+            restart: restart_warning(&unit, settings.as_ref().ok())
+                .filter(|_| role == ServiceRole::Running),
             settings,
         })
     }
@@ -100,11 +101,11 @@ impl Packaged {
                     .run(format!("sudo sidecar {command}")),
             ],
         };
-        if matches!(self.role, Role::Beside | Role::Other) {
+        if matches!(self.role, ServiceRole::Beside | ServiceRole::Other) {
             if !self.is_failing {
                 return Vec::from_iter(self.note());
             }
-            problems = problems.into_iter().map(Problem::demoted).collect();
+            problems = problems.into_iter().map(Problem::into_warning).collect();
         }
         if self.is_failing && errors.is_empty() {
             let failing = Problem::warning("service", "sidecar.service failed")
@@ -134,7 +135,7 @@ impl Packaged {
             .err()
             .filter(|_| !rustix::process::geteuid().is_root());
         let excused = |finding: Finding| match unreadable {
-            Some(problem) if problem.what == finding.what => finding.passed(),
+            Some(problem) if problem.what == finding.what => finding.into_passed(),
             _ => finding,
         };
         self.findings("doctor").into_iter().map(excused).collect()
@@ -143,9 +144,9 @@ impl Packaged {
     /// Returns a note if the settings file does not apply to the agent in question.
     fn note(&self) -> Option<Finding> {
         let whose = match self.role {
-            Role::Running | Role::Next => return None,
-            Role::Beside => "an agent that is started from this shell",
-            Role::Other => "the running agent",
+            ServiceRole::Running | ServiceRole::Next => return None,
+            ServiceRole::Beside => "an agent that is started from this shell",
+            ServiceRole::Other => "the running agent",
         };
         let has_lines = self
             .settings
@@ -157,7 +158,7 @@ impl Packaged {
 }
 
 fn read(unit: &Unit) -> Result<ServiceSettings, Problem> {
-    let mut settings = ServiceSettings::of_unit(unit.variables.clone());
+    let mut settings = ServiceSettings::from_unit(unit.variables.clone());
     for path in &unit.files {
         let mut content = Vec::new();
         let file = File::open(path);
@@ -175,7 +176,7 @@ fn read(unit: &Unit) -> Result<ServiceSettings, Problem> {
 }
 
 /// Returns a warning if the service's files differ from the settings of the running agent.
-fn restart(unit: &Unit, settings: Option<&ServiceSettings>) -> Option<Problem> {
+fn restart_warning(unit: &Unit, settings: Option<&ServiceSettings>) -> Option<Problem> {
     let modified = unit
         .files
         .iter()
@@ -200,5 +201,5 @@ fn restart(unit: &Unit, settings: Option<&ServiceSettings>) -> Option<Problem> {
         PART,
         "sidecar.service was not restarted after its settings changed",
     );
-    Some(problem.because(cause).run(RESTART))
+    Some(problem.because(cause).run(RESTART_COMMAND))
 }

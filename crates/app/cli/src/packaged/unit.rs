@@ -6,8 +6,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use sys::programs::{
-    program_output::{output_within, piped},
+use sys::subprocess::{
+    program_output::{output_with_timeout, piped_command},
     shell_words,
 };
 
@@ -19,7 +19,7 @@ const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(3);
 const INVOCATION: &str = "/run/systemd/units/invocation:sidecar.service";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum UnitState {
     /// The package was removed but left its settings file, or the unit is masked.
     Absent,
     Stopped,
@@ -30,7 +30,7 @@ pub(super) enum State {
 
 /// The state of `sidecar.service`. Does not implement `Debug`, as its variables may be secrets.
 pub(super) struct Unit {
-    pub(super) state: State,
+    pub(super) state: UnitState,
     pub(super) variables: BTreeMap<String, String>,
     /// The unit's environment files, in order.
     pub(super) files: Vec<String>,
@@ -43,10 +43,10 @@ impl Unit {
     pub(super) async fn load() -> Self {
         let link = fs::symlink_metadata(INVOCATION);
         let started = link.and_then(|link| link.modified()).ok();
-        Self::of(&properties().await.unwrap_or_default(), started)
+        Self::from_properties(&properties().await.unwrap_or_default(), started)
     }
 
-    fn of(properties: &str, started: Option<SystemTime>) -> Self {
+    fn from_properties(properties: &str, started: Option<SystemTime>) -> Self {
         let properties = Vec::from_iter(properties.lines().filter_map(|line| line.split_once('=')));
         let all = |wanted| {
             properties
@@ -57,14 +57,14 @@ impl Unit {
         let one = |wanted| all(wanted).next().unwrap_or_default();
         let is_loaded = one("LoadState") == "loaded";
         let state = match (one("LoadState"), one("ActiveState")) {
-            ("", _) if started.is_some() => State::Running,
+            ("", _) if started.is_some() => UnitState::Running,
             (_, "activating") if one("SubState") == "start" && one("NRestarts") == "0" => {
-                State::Running
+                UnitState::Running
             }
-            (_, "active" | "reloading") => State::Running,
-            ("not-found" | "masked", _) => State::Absent,
-            (_, "activating" | "failed") => State::Failing,
-            _ => State::Stopped,
+            (_, "active" | "reloading") => UnitState::Running,
+            ("not-found" | "masked", _) => UnitState::Absent,
+            (_, "activating" | "failed") => UnitState::Failing,
+            _ => UnitState::Stopped,
         };
         let files = all("EnvironmentFiles").filter_map(|file| Some(file.rsplit_once(" (")?.0));
         let variables = shell_words::split(one("Environment")).unwrap_or_default();
@@ -90,8 +90,8 @@ impl Unit {
 async fn properties() -> Option<String> {
     let names =
         "--property=LoadState,ActiveState,SubState,NRestarts,MainPID,Environment,EnvironmentFiles";
-    let mut command = piped(&["systemctl", "show", "sidecar.service", names]);
-    let outcome = output_within(&mut command, &[], SYSTEMCTL_TIMEOUT).await;
+    let mut command = piped_command(&["systemctl", "show", "sidecar.service", names]);
+    let outcome = output_with_timeout(&mut command, &[], SYSTEMCTL_TIMEOUT).await;
     let output = outcome.ok()?.ok()?;
     output
         .status
@@ -114,16 +114,16 @@ mod tests {
     fn state_variables_and_files_are_those_of_systemd() {
         let properties = "MainPID=0\nNRestarts=3\nEnvironment=A=1 \"B=two words\"\nEnvironmentFiles=/a (ignore_errors=yes)\n\
             EnvironmentFiles=/b c (ignore_errors=no)\nLoadState=loaded\nActiveState=activating\nSubState=start\n";
-        let unit = Unit::of(properties, None);
-        assert_eq!((unit.state, unit.process), (State::Failing, None));
+        let unit = Unit::from_properties(properties, None);
+        assert_eq!((unit.state, unit.process), (UnitState::Failing, None));
         assert_eq!(unit.files, ["/a", "/b c"]);
         assert_eq!(unit.variables["B"], "two words");
-        let removed = Unit::of("LoadState=not-found\nActiveState=inactive", None);
-        assert_eq!(removed.state, State::Absent);
-        let unasked = Unit::of("", Some(SystemTime::UNIX_EPOCH));
+        let removed = Unit::from_properties("LoadState=not-found\nActiveState=inactive", None);
+        assert_eq!(removed.state, UnitState::Absent);
+        let unasked = Unit::from_properties("", Some(SystemTime::UNIX_EPOCH));
         assert_eq!(
             (unasked.state, &*unasked.files[0]),
-            (State::Running, SETTINGS_FILE)
+            (UnitState::Running, SETTINGS_FILE)
         );
     }
 }

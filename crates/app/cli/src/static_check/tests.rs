@@ -13,7 +13,7 @@ async fn checked(text: &str) -> (String, serde_json::Value) {
     let outcome = check(&config, file.clone()).await.unwrap();
     let document = serde_json::from_str(&json(&outcome).unwrap()).unwrap();
     let printed = match outcome {
-        Ok(preview) => preview_lines(&preview, &Output::kept()).join("\n") + "\n",
+        Ok(preview) => preview_lines(&preview, &Output::buffer()).join("\n") + "\n",
         Err(error) => error.to_string(),
     };
     (printed.replace(file.to_str().unwrap(), "FILE"), document)

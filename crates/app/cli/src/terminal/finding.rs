@@ -7,7 +7,7 @@ use problem::{Error, Finding, Mark, Problem};
 use super::{
     output::{Colour, Output},
     text::{printable, printable_message},
-    wrap::{COMMAND, columns},
+    wrap::{COMMAND_MARKER, display_width},
 };
 
 /// Longest text that stays on one line, however wide the terminal is.
@@ -46,8 +46,8 @@ fn paragraphs(label: &str, finding: &Finding, output: &Output) -> String {
     let command = finding.command.as_deref().map(printable_message);
     match (fix, command) {
         (Some(fix), Some(command)) => match fix.strip_suffix(&command).unwrap_or(&fix) {
-            "" => format!("{text}\n→ try:\n{COMMAND}{command}"),
-            action => format!("{text}\n→ {action}\n{COMMAND}{command}"),
+            "" => format!("{text}\n→ try:\n{COMMAND_MARKER}{command}"),
+            action => format!("{text}\n→ {action}\n{COMMAND_MARKER}{command}"),
         },
         (Some(fix), None) => format!("{text}\n→ {fix}"),
         (None, _) => text,
@@ -63,7 +63,7 @@ fn with_cause(finding: &Finding, separator: &str) -> String {
 }
 
 fn is_short(line: &str, output: &Output) -> bool {
-    columns(line) <= output.width.min(ONE_LINE_COLUMNS_MAX)
+    display_width(line) <= output.width.min(ONE_LINE_COLUMNS_MAX)
 }
 
 pub(crate) fn sign(state: Mark, output: &Output) -> String {
@@ -91,11 +91,11 @@ mod tests {
         let problem = Problem::failed("port", "closed\u{1b}").because("in use");
         let finding = problem.fix("stop it").run("kill 7").into();
         assert_eq!(
-            line(&finding, &Output::kept()),
+            line(&finding, &Output::buffer()),
             "✗ port     closed\\u{1b}: in use → stop it: kill 7"
         );
         let finding = Finding::ok("a", "b");
-        assert_eq!(line(&finding, &Output::kept()), "✓ a        b");
+        assert_eq!(line(&finding, &Output::buffer()), "✓ a        b");
     }
 
     #[test]
@@ -106,7 +106,7 @@ mod tests {
             .fix("install your key")
             .run("ssh-copy-id web-02")
             .into();
-        let mut output = Output::kept();
+        let mut output = Output::buffer();
         for width in [usize::MAX, 60] {
             output.width = width;
             output.lines([&error_line(&error, &output)]).unwrap();
@@ -124,7 +124,7 @@ mod tests {
     fn command_has_its_own_lines_on_a_terminal() {
         let problem = Problem::failed("services", "port 80 is closed").because("it is in use");
         let problem = problem.run("docker run -l 'Name=a b' -p 8080:80 registry/web");
-        let mut output = Output::kept();
+        let mut output = Output::buffer();
         output.width = 40;
         let findings = [problem.clone().fix("publish it").into(), problem.into()];
         let items = findings.map(|finding| line(&finding, &output));

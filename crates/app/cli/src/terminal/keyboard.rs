@@ -21,7 +21,7 @@ pub(crate) enum Scroll {
 
 /// Decoder of the sequences that terminals send for cursor keys (ECMA-48: CSI and SS3).
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) enum Keyboard {
+pub(crate) enum KeyDecoder {
     #[default]
     Idle,
     Escaped,
@@ -29,9 +29,9 @@ pub(crate) enum Keyboard {
     InSequence(Option<u8>),
 }
 
-impl Keyboard {
+impl KeyDecoder {
     /// Returns the key that this byte completes.
-    pub(crate) fn take(&mut self, byte: u8) -> Option<Key> {
+    pub(crate) fn feed(&mut self, byte: u8) -> Option<Key> {
         let (next, key) = match (*self, byte) {
             (_, ESCAPE) => (Self::Escaped, None),
             (Self::Escaped, b'[' | b'O') => (Self::InSequence(None), None),
@@ -77,9 +77,9 @@ mod tests {
 
     #[test]
     fn sequences_become_keys_and_unknown_ones_are_skipped() {
-        let mut keyboard = Keyboard::default();
+        let mut keyboard = KeyDecoder::default();
         let bytes = b"\x1b[B\x1bOA\x1b[6~\x1b[1;5C\x1b[4~G\x1bq";
-        let keys = Vec::from_iter(bytes.iter().filter_map(|byte| keyboard.take(*byte)));
+        let keys = Vec::from_iter(bytes.iter().filter_map(|byte| keyboard.feed(*byte)));
         let scrolls = [
             Scroll::Down,
             Scroll::Up,

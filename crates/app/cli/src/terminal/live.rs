@@ -39,7 +39,7 @@ pub(crate) fn close() {
 }
 
 /// Erases the live lines, and keeps them from being redrawn while `write` runs.
-pub(super) fn make_room<T>(write: impl FnOnce() -> T) -> T {
+pub(super) fn with_lines_hidden<T>(write: impl FnOnce() -> T) -> T {
     let mut drawn = lock(&DRAWN);
     match &mut *drawn {
         Some(count) => replace(std::mem::take(count), &[]),

@@ -55,17 +55,17 @@ enum Sink {
 impl Output {
     /// Returns the standard output.
     pub fn stdout() -> Self {
-        Self::of(Sink::Stdout, &io::stdout())
+        Self::detect(Sink::Stdout, &io::stdout())
     }
 
     /// Returns the standard error.
     pub fn stderr() -> Self {
-        Self::of(Sink::Stderr, &io::stderr())
+        Self::detect(Sink::Stderr, &io::stderr())
     }
 
     /// Detects the output's capabilities. A terminal gets the width in `COLUMNS` or else its own,
     /// and colours unless `NO_COLOR` is set (<https://no-color.org>).
-    fn of(sink: Sink, file: &(impl AsFd + IsTerminal)) -> Self {
+    fn detect(sink: Sink, file: &(impl AsFd + IsTerminal)) -> Self {
         let variable = |name| std::env::var(name).unwrap_or_default();
         let reported = rustix::termios::tcgetwinsize(file).map(|size| size.ws_col);
         let widths = [variable("COLUMNS").parse().ok(), reported.ok()];
@@ -84,7 +84,7 @@ impl Output {
 
     /// Returns a buffer that acts as a pipe.
     #[cfg(test)]
-    pub(crate) fn kept() -> Self {
+    pub(crate) fn buffer() -> Self {
         Self {
             sink: Sink::Kept(String::new()),
             width: usize::MAX,
@@ -113,7 +113,7 @@ impl Output {
     /// for.
     pub(crate) fn status<'a>(&self, status: &'a InstanceStatus, is_host_dead: bool) -> &'a str {
         match self.is_terminal() {
-            true => status.shown(is_host_dead),
+            true => status.display_name(is_host_dead),
             false => status.as_str(),
         }
     }
@@ -164,8 +164,8 @@ impl Output {
     /// Writes already sanitised text, without wrapping it.
     pub fn write(&mut self, text: &str) -> Result<(), Error> {
         let written = match &mut self.sink {
-            Sink::Stdout => live::make_room(|| io::stdout().write_all(text.as_bytes())),
-            Sink::Stderr => live::make_room(|| io::stderr().write_all(text.as_bytes())),
+            Sink::Stdout => live::with_lines_hidden(|| io::stdout().write_all(text.as_bytes())),
+            Sink::Stderr => live::with_lines_hidden(|| io::stderr().write_all(text.as_bytes())),
             #[cfg(test)]
             Sink::Kept(kept) => {
                 kept.push_str(text);
@@ -193,7 +193,7 @@ pub(crate) async fn stdout_closed() {
 }
 
 /// Prints a message on standard error. Write errors are ignored, as there is no other place to report them.
-pub(crate) fn tell(text: &str) {
+pub(crate) fn print_message(text: &str) {
     let _ = Output::stderr().lines([&printable_message(text)]);
 }
 
@@ -205,6 +205,8 @@ impl Notices {
     /// Replaces the messages, and prints the new ones.
     pub(crate) fn set(&mut self, messages: impl IntoIterator<Item = String>) {
         let previous = std::mem::replace(&mut self.0, messages.into_iter().collect());
-        self.0.difference(&previous).for_each(|text| tell(text));
+        self.0
+            .difference(&previous)
+            .for_each(|text| print_message(text));
     }
 }

@@ -12,7 +12,7 @@ use tokio::{
 };
 
 use super::{
-    keyboard::{Key, Keyboard},
+    keyboard::{Key, KeyDecoder},
     live,
     output::Output,
     viewport::{Frame, Viewport},
@@ -71,9 +71,9 @@ impl Screen {
         Output::stdout().write(ENTER).ok()?;
         // Use a thread, not a blocking task: at shutdown the runtime would wait for one more key.
         std::thread::spawn(move || {
-            let mut keyboard = Keyboard::default();
+            let mut keyboard = KeyDecoder::default();
             let bytes = io::stdin().lock().bytes().map_while(Result::ok);
-            let mut keys = bytes.filter_map(|byte| keyboard.take(byte));
+            let mut keys = bytes.filter_map(|byte| keyboard.feed(byte));
             keys.try_for_each(|key| keys_tx.blocking_send(key))
         });
         Some(screen)
@@ -86,8 +86,8 @@ impl Screen {
         let height = live::lines_max();
         let Frame { head, rows } = frame(width);
         let frame = Frame {
-            head: broken(&head, width),
-            rows: rows.iter().map(|row| broken(row, width)).collect(),
+            head: wrap_lines(&head, width),
+            rows: rows.iter().map(|row| wrap_lines(row, width)).collect(),
         };
         let lines = self.viewport.lines(frame, height).into_iter().take(height);
         let text = String::from_iter(lines.map(|line| format!("{CLEAR_LINE}{line}\n")));
@@ -114,7 +114,7 @@ impl Screen {
 }
 
 /// Wraps items to the terminal's width, and returns the resulting lines.
-fn broken(items: &[String], width: usize) -> Vec<String> {
+fn wrap_lines(items: &[String], width: usize) -> Vec<String> {
     let text = String::from_iter(items.iter().map(|item| wrapped(item, width) + "\n"));
     text.lines().map(str::to_owned).collect()
 }

@@ -1,6 +1,6 @@
 //! Aligned columns. No I/O.
 
-use super::{text::printable, wrap::columns};
+use super::{text::printable, wrap::display_width};
 
 /// Placeholder for an empty cell, so that scripts that split on whitespace find every column.
 const EMPTY: &str = "-";
@@ -55,7 +55,12 @@ impl Table {
 
     /// Like [`Table::lines`], but keeps the lines of each row together. The first row is the heading.
     pub(crate) fn lines_by_row(&self, width: usize) -> Vec<Vec<String>> {
-        let widest = |column| self.cells(column).map(columns).max().unwrap_or_default();
+        let widest = |column| {
+            self.cells(column)
+                .map(display_width)
+                .max()
+                .unwrap_or_default()
+        };
         let widths = Vec::from_iter((0..self.priority.len()).map(widest));
         let (aligned, folded) = self.layout(&widths, width);
         let mut rows = Vec::new();
@@ -63,7 +68,7 @@ impl Table {
             let mut line = String::new();
             for &column in &aligned {
                 line.push_str(&row[column]);
-                line.push_str(&" ".repeat(widths[column] + GAP - columns(&row[column])));
+                line.push_str(&" ".repeat(widths[column] + GAP - display_width(&row[column])));
             }
             let mut lines = vec![line.trim_end().to_owned()];
             if index > 0 {
@@ -98,7 +103,7 @@ impl Table {
         for &column in folded.iter().filter(|column| has_value(&row[**column])) {
             let value = format!("{}: {}", self.rows[0][column].to_lowercase(), row[column]);
             match lines.last_mut() {
-                Some(line) if columns(line) + GAP + columns(&value) <= width => {
+                Some(line) if display_width(line) + GAP + display_width(&value) <= width => {
                     line.push_str(&format!("; {value}"));
                 }
                 _ => lines.push(format!("    {value}")),

@@ -1,9 +1,9 @@
 //! Formatting for terminals: sanitised text from the network, ages and durations. No I/O.
 
-pub(crate) use api::durations::{age, millis};
+pub(crate) use api::durations::{age, format_millis};
+pub(crate) use problem::printable::escape_message as printable_message;
 use problem::printable::escaped;
-pub(crate) use problem::printable::message as printable_message;
-pub(crate) use sys::text::to_millis;
+pub(crate) use sys::text::format_timestamp_millis;
 
 /// Maximum length of one printed text, in characters: a name may be as long as a record.
 const CHARS_MAX: usize = 400;
@@ -52,12 +52,12 @@ pub(crate) fn printable_json(document: &str) -> String {
 }
 
 /// Lists the first few names, made printable, and the number of the others.
-pub(crate) fn some_of(names: &[String]) -> String {
-    sys::text::at_most(names.iter().map(|name| printable(name)), NAMED_MAX)
+pub(crate) fn abbreviated_list(names: &[String]) -> String {
+    sys::text::format_list_up_to(names.iter().map(|name| printable(name)), NAMED_MAX)
 }
 
 /// Formats a number with two or more significant digits.
-pub(crate) fn figure(value: f64) -> String {
+pub(crate) fn format_number(value: f64) -> String {
     match value {
         0.0 | 10.0.. => format!("{value:.0}"),
         1.0.. => format!("{value:.1}"),
@@ -125,14 +125,14 @@ mod tests {
         ] {
             assert_eq!(age(then, now), expected, "{then}");
         }
-        assert_eq!(millis(3.7), "4 ms");
-        assert_eq!(millis(86_400_000.0), "24 h");
+        assert_eq!(format_millis(3.7), "4 ms");
+        assert_eq!(format_millis(86_400_000.0), "24 h");
     }
 
     proptest::proptest! {
         #[test]
         fn printable_text_has_no_control_character(text in "\\PC{0,20}|.{0,20}|[\\x00-\\xff]{0,20}") {
-            proptest::prop_assert!(!printable(&text).chars().any(|char| char.is_control() || problem::printable::is_format(char)));
+            proptest::prop_assert!(!printable(&text).chars().any(|char| char.is_control() || problem::printable::is_format_char(char)));
         }
     }
 }

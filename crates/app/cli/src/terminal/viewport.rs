@@ -41,10 +41,12 @@ impl Viewport {
         }
         let mut lines = shortened(head, height / 2);
         let room = height.saturating_sub(lines.len() + 1);
-        let last_page = rows.len().saturating_sub(fitting(rows.iter().rev(), room));
+        let last_page = rows
+            .len()
+            .saturating_sub(rows_that_fit(rows.iter().rev(), room));
         self.first = self.first.min(last_page);
         let rest = &rows[self.first..];
-        self.page = fitting(rest.iter(), room).min(rest.len());
+        self.page = rows_that_fit(rest.iter(), room).min(rest.len());
         lines.extend(rest[..self.page].iter().flatten().take(room).cloned());
         let (first, last, all) = (self.first + 1, self.first + self.page, rows.len());
         lines.push(format!(
@@ -55,7 +57,7 @@ impl Viewport {
 }
 
 /// Returns the number of rows that fit into `room` lines; at least one, so that scrolling passes a row that is too high.
-fn fitting<'a>(rows: impl Iterator<Item = &'a Vec<String>>, mut room: usize) -> usize {
+fn rows_that_fit<'a>(rows: impl Iterator<Item = &'a Vec<String>>, mut room: usize) -> usize {
     let mut count = 0;
     for row in rows {
         let Some(rest) = room.checked_sub(row.len()) else {

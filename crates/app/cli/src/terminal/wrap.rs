@@ -5,7 +5,7 @@ use unicode_width::UnicodeWidthChar as _;
 
 /// Marker at the start of a paragraph that is a shell command. External text cannot contain it, as
 /// control characters are escaped.
-pub(crate) const COMMAND: char = '\u{1}';
+pub(crate) const COMMAND_MARKER: char = '\u{1}';
 /// End of a line that a shell joins with the next one.
 const CONTINUED: &str = " \\";
 
@@ -13,12 +13,12 @@ const CONTINUED: &str = " \\";
 /// the item stays as it is.
 ///
 /// Each further paragraph of the item starts a line at the hanging indent. Text between backticks stays on one line if
-/// it fits, and is otherwise broken like a [`COMMAND`]: between shell words, with a backslash.
+/// it fits, and is otherwise broken like a [`COMMAND_MARKER`]: between shell words, with a backslash.
 pub(crate) fn wrapped(item: &str, width: usize) -> String {
-    if width == usize::MAX || (columns(item) <= width && !item.contains('\n')) {
+    if width == usize::MAX || (display_width(item) <= width && !item.contains('\n')) {
         return item.to_owned();
     }
-    let mut filler = Filler {
+    let mut filler = LineFiller {
         text: String::new(),
         indent: hanging_indent(item, width),
         width,
@@ -27,7 +27,7 @@ pub(crate) fn wrapped(item: &str, width: usize) -> String {
         if index > 0 {
             filler.start_line(0);
         }
-        match paragraph.strip_prefix(COMMAND) {
+        match paragraph.strip_prefix(COMMAND_MARKER) {
             Some(command) => filler.command(command),
             None => filler.prose(paragraph),
         }
@@ -36,7 +36,7 @@ pub(crate) fn wrapped(item: &str, width: usize) -> String {
 }
 
 /// Returns the width of a text on a terminal. Colour sequences have none. A control character counts as one column.
-pub(crate) fn columns(text: &str) -> usize {
+pub(crate) fn display_width(text: &str) -> usize {
     let mut pieces = text.split('\u{1b}');
     let plain = pieces.next();
     let coloured = pieces.filter_map(|piece| Some(piece.split_once('m')?.1));
@@ -48,7 +48,7 @@ pub(crate) fn columns(text: &str) -> usize {
 /// follows two spaces. An item without one continues a little to the right of its start, unless it
 /// is the indented description of the line above.
 fn hanging_indent(item: &str, width: usize) -> usize {
-    let start_of = |rest: &str| columns(&item[..item.len() - rest.trim_start().len()]);
+    let start_of = |rest: &str| display_width(&item[..item.len() - rest.trim_start().len()]);
     let second = item.trim_start().split_once("  ");
     let second = second.map(|(_, rest)| start_of(rest));
     match (second, start_of(item)) {
@@ -59,13 +59,13 @@ fn hanging_indent(item: &str, width: usize) -> usize {
 }
 
 /// Fills lines word by word. Each word includes the space that follows it.
-struct Filler {
+struct LineFiller {
     text: String,
     indent: usize,
     width: usize,
 }
 
-impl Filler {
+impl LineFiller {
     fn prose(&mut self, paragraph: &str) {
         let has_pairs = paragraph.matches('`').count().is_multiple_of(2);
         let mut is_quoted = false;
@@ -74,7 +74,7 @@ impl Filler {
             char == ' ' && !is_quoted
         });
         for word in words {
-            let needed = columns(word.trim_end());
+            let needed = display_width(word.trim_end());
             let is_long_command =
                 word.trim_end().contains(' ') && self.indent + needed > self.width;
             if !self.fits(needed) {
@@ -90,7 +90,7 @@ impl Filler {
 
     fn command(&mut self, command: &str) {
         for (index, word) in shell_words(command).enumerate() {
-            let needed = columns(word.trim_end()) + CONTINUED.len();
+            let needed = display_width(word.trim_end()) + CONTINUED.len();
             if !self.fits(needed) && word != " " {
                 self.text.extend((index > 0).then_some('\\'));
                 self.start_line(needed);
@@ -101,7 +101,7 @@ impl Filler {
 
     fn fits(&self, needed: usize) -> bool {
         let line = self.text.rsplit('\n').next().unwrap_or_default();
-        needed == 0 || columns(line) + needed <= self.width
+        needed == 0 || display_width(line) + needed <= self.width
     }
 
     /// Ends the current line unless it is blank. The next one is indented, but only as far as
@@ -138,7 +138,7 @@ fn shell_words(command: &str) -> impl Iterator<Item = &str> {
 mod tests {
     use expect_test::expect;
     use proptest::prelude::*;
-    use sys::programs::shell_words;
+    use sys::subprocess::shell_words;
 
     use super::*;
 
@@ -184,7 +184,7 @@ mod tests {
     #[test]
     fn wide_characters_count_twice_and_combining_ones_not_at_all() {
         let texts = ["網路", "e\u{301}", "ｱ", "✓ → …", "\u{1b}[31m✗\u{1b}[0m"];
-        assert_eq!(texts.map(columns), [4, 1, 1, 5, 1]);
+        assert_eq!(texts.map(display_width), [4, 1, 1, 5, 1]);
     }
 
     #[test]
@@ -204,11 +204,11 @@ mod tests {
             words in prop::collection::vec(r#"[a-c '"\\$#`]{0,8}"#, 1..20),
             width in 1_usize..100,
         ) {
-            let item = format!("step  text\n{COMMAND}{}", shell_words::join(&words));
+            let item = format!("step  text\n{COMMAND_MARKER}{}", shell_words::join(&words));
             let text = wrapped(&item, width);
             let (_, command) = text.split_once("text\n").unwrap();
             prop_assert_eq!(shell_words::split(&command.replace("\\\n", "")).unwrap(), words);
-            prop_assert!(width < 40 || text.lines().all(|line| columns(line) <= width), "{text}");
+            prop_assert!(width < 40 || text.lines().all(|line| display_width(line) <= width), "{text}");
         }
     }
 }

@@ -113,7 +113,7 @@ impl Cluster {
     }
 
     fn decide(&mut self, at: usize, home: usize, reason: HomeReason) {
-        let occasion = Occasion {
+        let occasion = DecisionContext {
             by: "a",
             reason,
             now: Timestamp::EPOCH.plus(Duration::from_secs(self.clocks[at].into())),
@@ -178,7 +178,7 @@ proptest! {
         };
         prop_assert!(latest.contains(home.host().unwrap()), "{home:?} is none of {latest:?}");
         // Only hosts that were chosen in a partition are reported.
-        prop_assert!(home.rivals().iter().all(|rival| latest.contains(rival)), "{home:?}, {latest:?}");
+        prop_assert!(home.conflicting_hosts().iter().all(|rival| latest.contains(rival)), "{home:?}, {latest:?}");
     }
 
     #[test]
@@ -186,7 +186,7 @@ proptest! {
         let [right, wrong] = [false, true].map(|has_clocks| Cluster::after(&events, has_clocks));
         for (right, wrong) in right.tables.iter().zip(&wrong.tables) {
             prop_assert_eq!(right.host_of(DB), wrong.host_of(DB));
-            prop_assert_eq!(right.get(DB).map(Home::rivals), wrong.get(DB).map(Home::rivals));
+            prop_assert_eq!(right.get(DB).map(Home::conflicting_hosts), wrong.get(DB).map(Home::conflicting_hosts));
         }
     }
 
@@ -204,7 +204,7 @@ proptest! {
         cluster.decide(4, 4, HomeReason::Restore);
         cluster.compare_with_all(0);
         let home = cluster.tables[0].get(DB).unwrap();
-        let named = BTreeSet::from_iter(home.rivals().into_iter().chain(home.host()));
+        let named = BTreeSet::from_iter(home.conflicting_hosts().into_iter().chain(home.host()));
         prop_assert_eq!(named, BTreeSet::from([HOSTS[*moves.last().unwrap()], "e"]));
     }
 }

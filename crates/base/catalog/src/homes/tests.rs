@@ -2,8 +2,8 @@ use super::*;
 
 const DB: &str = "shop/db";
 
-fn occasion(reason: HomeReason, members: usize) -> Occasion<'static> {
-    Occasion {
+fn occasion(reason: HomeReason, members: usize) -> DecisionContext<'static> {
+    DecisionContext {
         by: "a",
         reason,
         now: Timestamp::EPOCH,
@@ -38,7 +38,10 @@ fn merged(one: &Homes, other: &Homes) -> Homes {
 }
 
 fn home_and_rivals(homes: &Homes) -> (&str, Vec<&str>) {
-    (homes.host_of(DB).unwrap(), homes.get(DB).unwrap().rivals())
+    (
+        homes.host_of(DB).unwrap(),
+        homes.get(DB).unwrap().conflicting_hosts(),
+    )
 }
 
 #[test]

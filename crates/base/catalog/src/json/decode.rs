@@ -3,7 +3,7 @@
 use serde_json::{Map, Value};
 
 use crate::{
-    Access, ClaimState, InvalidService, LocalityPolicy, Port, Service, Status, Timestamp, Traits,
+    ClaimState, InvalidService, LocalityPolicy, Port, PortAccess, Service, Status, Tags, Timestamp,
 };
 
 /// Reason for rejecting a record or state document.
@@ -140,10 +140,10 @@ fn time(map: &Map<String, Value>, field: &'static str) -> Result<Timestamp, Deco
 
 fn service(value: &Value) -> Result<Service, DecodeError> {
     let map = object("Service", value)?;
-    let mut ports = port_list(map, "Ports", Access::Public)?;
-    let traits = ports.as_mut().and_then(Traits::take_from);
-    let traits = traits.unwrap_or_else(|| traits_of_key(map));
-    if let Some(private) = port_list(map, "PrivatePorts", Access::Local)? {
+    let mut ports = port_list(map, "Ports", PortAccess::Public)?;
+    let traits = ports.as_mut().and_then(Tags::take_from);
+    let traits = traits.unwrap_or_else(|| tags_from_field(map));
+    if let Some(private) = port_list(map, "PrivatePorts", PortAccess::Local)? {
         ports.get_or_insert_default().extend(private);
     }
     let service = Service {
@@ -177,15 +177,15 @@ fn locality(map: &Map<String, Value>) -> Option<LocalityPolicy> {
     LocalityPolicy::parse(text).ok().flatten()
 }
 
-fn traits_of_key(map: &Map<String, Value>) -> Traits {
+fn tags_from_field(map: &Map<String, Value>) -> Tags {
     let words = lookup(map, "Traits").and_then(Value::as_str);
-    Traits(words.unwrap_or_default().into())
+    Tags(words.unwrap_or_default().into())
 }
 
 fn port_list(
     map: &Map<String, Value>,
     field: &'static str,
-    access: Access,
+    access: PortAccess,
 ) -> Result<Option<Vec<Port>>, DecodeError> {
     match lookup(map, field) {
         None => Ok(None),
@@ -198,14 +198,14 @@ fn port_list(
     }
 }
 
-fn port(value: &Value, access: Access) -> Result<Port, DecodeError> {
+fn port(value: &Value, access: PortAccess) -> Result<Port, DecodeError> {
     let map = object("Port", value)?;
-    Ok(Port::of_gossip(Port {
+    Ok(Port::from_gossip_entry(Port {
         kind: text(map, "Type")?,
         port: port_number(map, "Port")?,
         service_port: port_number(map, "ServicePort")?,
         ip: text(map, "IP")?,
         access,
-        claim_state: ClaimState::of_name(lookup(map, "Standing").and_then(Value::as_str)),
+        claim_state: ClaimState::from_name(lookup(map, "Standing").and_then(Value::as_str)),
     }))
 }

@@ -57,18 +57,18 @@ impl Serialize for Port {
 /// Serializes the record in the API's format.
 impl Serialize for Service {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        Record(self, Reader::Client).serialize(serializer)
+        Record(self, Audience::Client).serialize(serializer)
     }
 }
 
 /// Who the JSON is for, which determines how private ports are written; see [`crate::port`].
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Reader {
+enum Audience {
     Client,
     Peer,
 }
 
-struct Record<'a>(&'a Service, Reader);
+struct Record<'a>(&'a Service, Audience);
 
 impl Serialize for Record<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -76,8 +76,8 @@ impl Serialize for Record<'_> {
         let (mut ports, mut private) = (Vec::new(), Vec::new());
         for port in service.port_list() {
             let mut port = Cow::Borrowed(port);
-            if reader == Reader::Peer {
-                if let Some(Cow::Owned(entry)) = port.gossiped() {
+            if reader == Audience::Peer {
+                if let Some(Cow::Owned(entry)) = port.to_gossip_entry() {
                     port = Cow::Owned(entry);
                 }
             } else if service.is_tombstone() && port.claim_state != ClaimState::Holding {
@@ -89,7 +89,7 @@ impl Serialize for Record<'_> {
                 false => ports.push(port),
             }
         }
-        let traits = service.traits_entry().filter(|_| reader == Reader::Peer);
+        let traits = service.tags_entry().filter(|_| reader == Audience::Peer);
         ports.extend(traits.as_ref().map(Cow::Borrowed));
         let mut fields = serializer.serialize_map(None)?;
         fields.serialize_entry("ID", &service.id)?;
@@ -135,10 +135,10 @@ struct Server<'a> {
     last_changed: Timestamp,
 }
 
-fn state_document(snapshot: &Snapshot, reader: Reader) -> StateDocument<'_> {
-    let include_derived = reader == Reader::Client;
+fn state_document(snapshot: &Snapshot, reader: Audience) -> StateDocument<'_> {
+    let include_derived = reader == Audience::Client;
     let hosts = snapshot.hosts.values();
-    let hosts = hosts.filter(|host| include_derived || host.written().next().is_some());
+    let hosts = hosts.filter(|host| include_derived || host.origin_records().next().is_some());
     let servers = hosts.map(|host| {
         let entries = host.entries.iter();
         let records = entries.filter_map(|(id, entry)| {
@@ -199,18 +199,18 @@ struct ChangeEvent<'a> {
 
 /// One record, compact: the payload of a gossip message.
 pub fn encode_service(service: &Service) -> String {
-    compact(&Record(service, Reader::Peer))
+    compact(&Record(service, Audience::Peer))
 }
 
 /// The whole state as readers see it, compact: `/api/state.json`.
 pub fn encode_state(snapshot: &Snapshot) -> String {
-    compact(&state_document(snapshot, Reader::Client))
+    compact(&state_document(snapshot, Audience::Client))
 }
 
 /// The whole state as origins wrote it, compact: the application state of a push/pull. Omits
 /// tombstones that this host merely derived, so that no peer takes them for records.
 pub fn encode_replica(snapshot: &Snapshot) -> String {
-    compact(&state_document(snapshot, Reader::Peer))
+    compact(&state_document(snapshot, Audience::Peer))
 }
 
 /// Services by name, bare and compact: one document of `/api/watch`.
@@ -252,7 +252,7 @@ pub fn encode_service_list(snapshot: &Snapshot, name: &str) -> Option<String> {
 /// Change event for a listener: the whole state and the change that caused it, compact.
 pub fn encode_change_event(snapshot: &Snapshot, change: &Change) -> String {
     compact(&ChangeDocument {
-        state: state_document(snapshot, Reader::Client),
+        state: state_document(snapshot, Audience::Client),
         change_event: ChangeEvent {
             service: &change.service,
             previous_status: change.previous.as_wire(),

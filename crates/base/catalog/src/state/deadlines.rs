@@ -1,5 +1,5 @@
 //! Deadlines of records and of hosts that are down. Usually there are none: live records of a
-//! member under [`Upkeep::Membership`](crate::Upkeep::Membership) do not expire.
+//! member under [`ExpiryPolicy::Membership`](crate::ExpiryPolicy::Membership) do not expire.
 //!
 //! This is the only part of a state that depends on the time of receipt. Its collections are
 //! persistent, so that a state can be cloned at no cost.
@@ -72,7 +72,7 @@ impl Deadlines {
     }
 
     /// Returns whether both indexes hold the same deadlines.
-    pub(super) fn agree(&self) -> bool {
+    pub(super) fn is_consistent(&self) -> bool {
         self.due.size() == self.by_key.size()
             && self
                 .due

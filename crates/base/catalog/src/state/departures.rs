@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use super::{FUTURE_STAMP_MAX, Now, State};
+use super::{CatalogState, FUTURE_TIMESTAMP_MAX, Now};
 use crate::{DEPARTED_LIFESPAN, DepartedHost, Timestamp, departed::DEPARTED_MAX};
 
-impl State {
+impl CatalogState {
     /// Merges an entry of this agent, an earlier one, or a peer. Ignores it if the host is a member, if a later entry is
     /// known, or if its times are impossible.
     pub fn merge_departed(&mut self, mut host: DepartedHost, now: Now) {
         let latest = host.last_heard.unwrap_or(host.since).max(host.since);
-        let is_impossible = latest > now.wall.plus(FUTURE_STAMP_MAX);
+        let is_impossible = latest > now.wall.plus(FUTURE_TIMESTAMP_MAX);
         let is_member = self.view.members.contains_key(&*host.name);
         if is_member || is_impossible || is_expired(&host, now.wall) {
             return;
@@ -66,7 +66,7 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use super::*;
-    use crate::{Departure, Service, Upkeep, json};
+    use crate::{Departure, ExpiryPolicy, Service, json};
 
     fn time(seconds: u64) -> Timestamp {
         Timestamp::EPOCH.plus(Duration::from_secs(1_800_000_000 + seconds))
@@ -106,18 +106,20 @@ mod tests {
         }
     }
 
-    fn merged(hosts: impl IntoIterator<Item = DepartedHost>) -> State {
-        let mut state = State::new("a", "lab");
-        state.member_up("a", Upkeep::Membership, at(0));
+    fn merged(hosts: impl IntoIterator<Item = DepartedHost>) -> CatalogState {
+        let mut state = CatalogState::new("a", "lab");
+        state.member_up("a", ExpiryPolicy::Membership, at(0));
         for host in hosts {
             state.merge_departed(host, at(1000));
         }
         state
     }
 
-    fn down(state: &State) -> Vec<&str> {
+    fn down(state: &CatalogState) -> Vec<&str> {
         let snapshot = state.snapshot();
-        let down = snapshot.listed().filter(|record| snapshot.is_down(record));
+        let down = snapshot
+            .services_including_departed()
+            .filter(|record| snapshot.is_down(record));
         down.map(|record| record.id.as_str()).collect()
     }
 
@@ -129,8 +131,8 @@ mod tests {
         let mut state = merged([serde_json::from_str(&stored).unwrap()]);
         assert_eq!(down(&state), ["1", "2"]);
         assert_eq!(state.snapshot().services().count(), 0);
-        state.member_up("b", Upkeep::Membership, at(1000));
-        assert_eq!(state.snapshot().listed().count(), 0);
+        state.member_up("b", ExpiryPolicy::Membership, at(1000));
+        assert_eq!(state.snapshot().services_including_departed().count(), 0);
     }
 
     #[test]

@@ -105,8 +105,8 @@ impl HostUpdate<'_> {
     ) {
         let [shown_before, shown] = [old, new].map(|entry| entry.map(|entry| &**entry.visible()));
         self.claims.replace(shown_before, shown);
-        self.host.count(old, new);
-        let identity = IdentityHash::of(&record.hostname, &record.id);
+        self.host.update_load(old, new);
+        let identity = IdentityHash::new(&record.hostname, &record.id);
         let [was, is] = [old, new].map(|entry| entry.map(|entry| &entry.record));
         if !matches!((was, is), (Some(was), Some(is)) if Arc::ptr_eq(was, is)) {
             let (was, is) = (was.map(AsRef::as_ref), is.map(AsRef::as_ref));

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use super::{Change, Now, State, host_update::HostUpdate};
+use super::{CatalogState, Change, Now, host_update::HostUpdate};
 use crate::{
-    HOST_INSTANCES_MAX, HostRecords, Load, Service,
+    HOST_INSTANCES_MAX, HostLoad, HostRecords, Service,
     entry::{Presence, RecordEntry},
     load::{first_beyond_limit, rank},
 };
 
-impl State {
+impl CatalogState {
     /// Brings all hosts within their limits, and shows ports that fit again. The writer calls it
     /// before it publishes a snapshot. Visits only hosts that have reached a limit.
     pub fn enforce_limits(&mut self, now: Now) -> Vec<Change> {
@@ -23,7 +23,7 @@ impl State {
             // records are never dropped.
             let has_surplus =
                 host.load.instances > HOST_INSTANCES_MAX && name != self.view.hostname;
-            if presence == Presence::Down || !(has_surplus || host.is_cut_due) {
+            if presence == Presence::Down || !(has_surplus || host.needs_port_limit_check) {
                 self.limited.extend(host.is_limited().then_some(name));
                 continue;
             }
@@ -32,7 +32,7 @@ impl State {
                     if has_surplus {
                         update.drop_surplus();
                     }
-                    update.cut_ports();
+                    update.apply_port_limit();
                 }),
             );
         }
@@ -40,28 +40,30 @@ impl State {
     }
 
     /// Hosts that have too many ports, or have reached the instance limit.
-    pub fn overloaded(&self) -> impl Iterator<Item = (&str, Load)> {
+    pub fn overloaded(&self) -> impl Iterator<Item = (&str, HostLoad)> {
         let hosts = self.limited.iter();
         let hosts = hosts.filter_map(|name| self.view.hosts.get(name));
         let loads = hosts.map(|host| (&*host.name, host.load));
-        loads.filter(|(_, load)| load.is_full() || !load.has_room_for(0))
+        loads.filter(|(_, load)| load.is_full() || !load.has_capacity_for(0))
     }
 }
 
 impl HostRecords {
     /// Whether the host has reached a limit, or still has instances with hidden ports.
     pub(super) fn is_limited(&self) -> bool {
-        self.load.is_full() || !self.load.has_room_for(0) || self.cut.is_some()
+        self.load.is_full()
+            || !self.load.has_capacity_for(0)
+            || self.first_over_port_limit.is_some()
     }
 
     /// Whether the ports of this record are beyond the limit.
     pub(super) fn hides_ports_of(&self, record: &Service) -> bool {
-        let cut = self.cut.as_deref();
+        let cut = self.first_over_port_limit.as_deref();
         cut.is_some_and(|cut| rank(record) >= rank(cut))
     }
 
     /// Whether the host is at its instance limit and this record would be the first to be dropped.
-    pub(super) fn has_no_room_for(&self, record: &Service) -> bool {
+    pub(super) fn lacks_capacity_for(&self, record: &Service) -> bool {
         let is_beyond = |last: &Arc<str>| **last < *record.id;
         self.load.is_full() && !record.is_tombstone() && self.last_live_id().is_some_and(is_beyond)
     }
@@ -74,7 +76,7 @@ impl HostRecords {
 
     /// Updates the host's load for a changed entry, and notes whether the port cut-off may have
     /// moved.
-    pub(super) fn count(&mut self, old: Option<&RecordEntry>, new: Option<&RecordEntry>) {
+    pub(super) fn update_load(&mut self, old: Option<&RecordEntry>, new: Option<&RecordEntry>) {
         let [old, new] = [old, new].map(|entry| entry?.live().map(AsRef::as_ref));
         if old.map(rank) == new.map(rank) {
             return;
@@ -86,9 +88,9 @@ impl HostRecords {
             self.load.add(new.port_list().len());
         }
         let mut ranks = old.into_iter().chain(new).map(rank);
-        self.is_cut_due |= match &self.cut {
+        self.needs_port_limit_check |= match &self.first_over_port_limit {
             Some(cut) => ranks.any(|changed| changed <= rank(cut)),
-            None => !self.load.has_room_for(0),
+            None => !self.load.has_capacity_for(0),
         };
     }
 }
@@ -103,11 +105,11 @@ impl HostUpdate<'_> {
     }
 
     /// Recomputes which instances have their ports hidden. Visits all records.
-    fn cut_ports(&mut self) {
+    fn apply_port_limit(&mut self) {
         let entries = self.host.entries.clone();
         let live = entries.values().filter_map(RecordEntry::live);
-        self.host.cut = first_beyond_limit(live.collect()).cloned();
-        self.host.is_cut_due = false;
+        self.host.first_over_port_limit = first_beyond_limit(live.collect()).cloned();
+        self.host.needs_port_limit_check = false;
         for (id, old) in &entries {
             let hides_ports = self.host.hides_ports_of(&old.record);
             if old.live().is_some() && old.hides_ports() != hides_ports {

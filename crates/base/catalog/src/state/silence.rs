@@ -2,12 +2,12 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use super::{Now, State};
-use crate::{SILENCE_GRACE, Service, Silence, SilentHost, Status};
+use super::{CatalogState, Now};
+use crate::{SILENCE_GRACE, Service, SilenceStage, SilentHost, Status};
 
-impl State {
+impl CatalogState {
     /// Lists a member that has stopped responding at `address` as silent. Must be called before
-    /// [`State::member_down`].
+    /// [`CatalogState::member_down`].
     pub fn begin_silence(&mut self, name: &str, address: SocketAddr, now: Now) {
         let Some(host) = self.view.hosts.get(name) else {
             return;
@@ -21,7 +21,7 @@ impl State {
         let silent = Arc::new(SilentHost {
             address,
             instances,
-            stage: Silence::Alleged,
+            stage: SilenceStage::Alleged,
             since: now.monotonic,
         });
         Arc::make_mut(&mut self.view.silent).insert(host.name.clone(), silent);
@@ -42,7 +42,7 @@ impl State {
         self.end_silences(|host| host.since + SILENCE_GRACE <= now.monotonic);
         let hosts = Arc::make_mut(&mut self.view.silent).values_mut();
         for host in hosts.filter(|host| host.deadline() <= now.monotonic) {
-            Arc::make_mut(host).stage = Silence::Confirmed;
+            Arc::make_mut(host).stage = SilenceStage::Confirmed;
             self.view.version += 1;
         }
     }

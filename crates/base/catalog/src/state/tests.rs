@@ -20,30 +20,36 @@ fn at(seconds: u64) -> i128 {
 }
 
 /// Applies a valid record of a peer.
-fn apply(state: &mut State, record: Service, now: Now) -> MergeOutcome {
+fn apply(state: &mut CatalogState, record: Service, now: Now) -> MergeOutcome {
     state.apply(record, Author::Peer, now).unwrap()
 }
 
 /// Applies a record of a peer at the time of its timestamp.
-fn receive(state: &mut State, host: &str, id: &str, status: Status, seconds: u64) -> MergeOutcome {
+fn receive(
+    state: &mut CatalogState,
+    host: &str,
+    id: &str,
+    status: Status,
+    seconds: u64,
+) -> MergeOutcome {
     apply(state, service(host, id, at(seconds), status), now(seconds))
 }
 
 /// A state in which the agent `a` is a member, with the instance `1` alive since second 5.
-fn with_member() -> State {
-    let mut state = State::new("me", "c");
-    state.member_up("a", Upkeep::Membership, now(1));
+fn with_member() -> CatalogState {
+    let mut state = CatalogState::new("me", "c");
+    state.member_up("a", ExpiryPolicy::Membership, now(1));
     receive(&mut state, "a", "1", Alive, 5);
     state
 }
 
-fn status_of(state: &State, host: &str, id: &str) -> Option<Status> {
+fn status_of(state: &CatalogState, host: &str, id: &str) -> Option<Status> {
     Some(state.snapshot().service(host, id)?.status)
 }
 
 #[test]
 fn newer_wins_at_nanosecond_precision() {
-    let mut state = State::new("me", "c");
+    let mut state = CatalogState::new("me", "c");
     let first = receive(&mut state, "a", "1", Alive, 5);
     let MergeOutcome::New(Some(change)) = first else {
         panic!("first sight is a change: {first:?}")
@@ -64,7 +70,7 @@ fn newer_wins_at_nanosecond_precision() {
 
 #[test]
 fn refresh_is_a_new_record_but_no_change() {
-    let mut state = State::new("me", "c");
+    let mut state = CatalogState::new("me", "c");
     receive(&mut state, "a", "1", Alive, 5);
     let changes = state.snapshot().changes;
     assert_eq!(
@@ -78,7 +84,7 @@ fn refresh_is_a_new_record_but_no_change() {
 
 #[test]
 fn changed_port_is_a_change() {
-    let mut state = State::new("me", "c");
+    let mut state = CatalogState::new("me", "c");
     receive(&mut state, "a", "1", Alive, 5);
     let mut moved = service("a", "1", at(6), Alive);
     moved.ports.as_mut().unwrap()[0].port = 40000;
@@ -91,7 +97,7 @@ fn changed_port_is_a_change() {
 #[test]
 fn only_the_own_host_ends_draining() {
     for (author, expected) in [(Author::Peer, Draining), (Author::Own, Alive)] {
-        let mut state = State::new("me", "c");
+        let mut state = CatalogState::new("me", "c");
         for (seconds, status) in [(5, Draining), (6, Alive)] {
             let record = service("a", "1", at(seconds), status);
             state.apply(record, author, now(seconds)).unwrap();
@@ -103,8 +109,11 @@ fn only_the_own_host_ends_draining() {
 /// Hosts whose records are valid by membership announce both the start and the end of draining.
 #[test]
 fn draining_is_sticky_only_for_refreshing_hosts() {
-    for (upkeep, expected) in [(Upkeep::Refresh, Draining), (Upkeep::Membership, Alive)] {
-        let mut state = State::new("me", "c");
+    for (upkeep, expected) in [
+        (ExpiryPolicy::Refresh, Draining),
+        (ExpiryPolicy::Membership, Alive),
+    ] {
+        let mut state = CatalogState::new("me", "c");
         state.member_up("a", upkeep, now(1));
         for (seconds, status) in [(5, Draining), (6, Alive)] {
             receive(&mut state, "a", "1", status, seconds);
@@ -115,13 +124,13 @@ fn draining_is_sticky_only_for_refreshing_hosts() {
 
 #[test]
 fn impossible_stamps_are_rejected() {
-    let mut state = State::new("me", "c");
+    let mut state = CatalogState::new("me", "c");
     let stale = service("a", "1", at(0), Alive);
     let result = state.apply(stale, Author::Peer, now(20_000));
-    assert!(matches!(result, Err(Rejected::Stale(_))));
+    assert!(matches!(result, Err(RecordRejection::Stale(_))));
     let future = service("a", "1", at(20_601), Alive);
     let result = state.apply(future, Author::Peer, now(20_000));
-    assert!(matches!(result, Err(Rejected::Future(_))));
+    assert!(matches!(result, Err(RecordRejection::Future(_))));
     assert_eq!(status_of(&state, "a", "1"), None);
 }
 
@@ -135,7 +144,7 @@ fn dead_host_shows_tombstones_until_it_returns() {
     assert_eq!(state.record("a", "1").unwrap().status, Alive);
     assert!(!state.snapshot().members.contains_key("a"));
     assert!(!crate::json::encode_replica(state.snapshot()).contains("\"a\""));
-    let back = state.member_up("a", Upkeep::Membership, now(100));
+    let back = state.member_up("a", ExpiryPolicy::Membership, now(100));
     assert_eq!(back.len(), 2);
     assert_eq!(status_of(&state, "a", "1"), Some(Alive));
     assert_eq!(status_of(&state, "a", "2"), Some(Unhealthy));
@@ -143,7 +152,7 @@ fn dead_host_shows_tombstones_until_it_returns() {
 
 #[test]
 fn late_record_of_a_dead_host_stays_hidden() {
-    let mut state = State::new("me", "c");
+    let mut state = CatalogState::new("me", "c");
     state.member_down("a", now(1));
     apply(&mut state, service("a", "1", at(1), Alive), now(2));
     assert_eq!(status_of(&state, "a", "1"), Some(Tombstone));
@@ -151,7 +160,7 @@ fn late_record_of_a_dead_host_stays_hidden() {
 
 #[test]
 fn records_and_tombstones_expire_by_time_of_receipt() {
-    let mut state = State::new("me", "c");
+    let mut state = CatalogState::new("me", "c");
     // The origin's clock is 30 s behind; only the time since receipt counts.
     apply(&mut state, service("a", "1", at(70), Alive), now(100));
     assert!(state.expire(now(179)).is_empty());
@@ -171,7 +180,7 @@ fn records_and_tombstones_expire_by_time_of_receipt() {
 
 #[test]
 fn expired_record_is_forgotten_by_time_of_receipt() {
-    let mut state = State::new("me", "c");
+    let mut state = CatalogState::new("me", "c");
     receive(&mut state, "a", "1", Alive, 100);
     // A late call expires the record once; the tombstone still counts from the receipt.
     assert_eq!(state.expire(now(1000)).len(), 1);
@@ -189,7 +198,7 @@ fn records_of_an_agent_are_valid_while_it_is_a_member() {
     state.member_down("a", now(day));
     assert_eq!(state.next_expiry(), Some(now(day + 3 * 3600).monotonic));
     state.expire(now(day + 1));
-    let changes = state.member_up("a", Upkeep::Membership, now(day + 2));
+    let changes = state.member_up("a", ExpiryPolicy::Membership, now(day + 2));
     assert_eq!(changes.len(), 1);
     assert_eq!(status_of(&state, "a", "1"), Some(Alive));
     state.member_down("a", now(2 * day));
@@ -203,15 +212,15 @@ fn records_of_an_agent_are_valid_while_it_is_a_member() {
 #[test]
 fn switch_to_refresh_upkeep_starts_the_lifespan() {
     let mut state = with_member();
-    state.member_up("a", Upkeep::Refresh, now(1000));
+    state.member_up("a", ExpiryPolicy::Refresh, now(1000));
     assert_eq!(state.expire(now(1079)), []);
     assert_eq!(state.expire(now(1080)).len(), 1);
 }
 
 #[test]
 fn down_state_of_a_host_without_records_expires() {
-    let mut state = State::new("me", "c");
-    state.member_up("a", Upkeep::Membership, now(1));
+    let mut state = CatalogState::new("me", "c");
+    state.member_up("a", ExpiryPolicy::Membership, now(1));
     state.member_down("a", now(5));
     state.expire(now(5 + 3 * 3600 - 1));
     receive(&mut state, "a", "1", Alive, 3 * 3600);
@@ -226,14 +235,14 @@ fn down_state_of_a_host_without_records_expires() {
 
 #[test]
 fn digests_exclude_derived_tombstones() {
-    let (mut one, mut other) = (State::new("me", "c"), State::new("you", "c"));
+    let (mut one, mut other) = (CatalogState::new("me", "c"), CatalogState::new("you", "c"));
     for state in [&mut one, &mut other] {
-        state.member_up("a", Upkeep::Membership, now(1));
-        state.member_up("go", Upkeep::Refresh, now(1));
+        state.member_up("a", ExpiryPolicy::Membership, now(1));
+        state.member_up("go", ExpiryPolicy::Refresh, now(1));
         receive(state, "a", "1", Alive, 5);
         receive(state, "go", "1", Alive, 5);
     }
-    let digest = |state: &State| state.snapshot().digest.clone();
+    let digest = |state: &CatalogState| state.snapshot().digest.clone();
     assert_ne!(digest(&one).root(), 0);
     assert_eq!(digest(&one), digest(&other));
 
@@ -253,7 +262,7 @@ fn digests_exclude_derived_tombstones() {
     other.member_down("a", now(67));
     assert_eq!(digest(&one), digest(&other));
     let buckets: Buckets = (0..crate::BUCKETS).collect();
-    let names = |state: &State| -> Vec<String> {
+    let names = |state: &CatalogState| -> Vec<String> {
         let records = state.snapshot().records_in(&buckets);
         records.map(|record| record.hostname.clone()).collect()
     };
@@ -263,7 +272,7 @@ fn digests_exclude_derived_tombstones() {
 
 #[test]
 fn draining_records_live_ten_minutes() {
-    let mut state = State::new("me", "c");
+    let mut state = CatalogState::new("me", "c");
     receive(&mut state, "a", "1", Draining, 5);
     assert!(state.expire(now(604)).is_empty());
     assert_eq!(state.expire(now(605)).len(), 1);
@@ -271,7 +280,7 @@ fn draining_records_live_ten_minutes() {
 
 #[test]
 fn last_changed_never_goes_back() {
-    let mut state = State::new("me", "c");
+    let mut state = CatalogState::new("me", "c");
     receive(&mut state, "a", "1", Alive, 500);
     let before = state.snapshot().last_changed;
     apply(&mut state, service("b", "1", at(400), Alive), now(500));
@@ -280,7 +289,7 @@ fn last_changed_never_goes_back() {
 
 #[test]
 fn snapshots_share_untouched_hosts() {
-    let mut state = State::new("me", "c");
+    let mut state = CatalogState::new("me", "c");
     receive(&mut state, "a", "1", Alive, 5);
     let before = state.snapshot().clone();
     receive(&mut state, "b", "1", Alive, 5);
@@ -291,9 +300,9 @@ fn snapshots_share_untouched_hosts() {
 
 #[test]
 fn forgotten_future_records_leave_no_trace() {
-    let mut state = State::new("a", "c");
+    let mut state = CatalogState::new("a", "c");
     for host in ["a", "b"] {
-        state.member_up(host, Upkeep::Membership, now(1));
+        state.member_up(host, ExpiryPolicy::Membership, now(1));
         receive(&mut state, host, "1", Alive, 5);
     }
     let digest = state.snapshot().digest.clone();
@@ -333,12 +342,12 @@ fn forgotten_future_records_leave_no_trace() {
 
 #[test]
 fn forget_others_keeps_own_records_and_membership() {
-    let mut state = State::new("me", "c");
+    let mut state = CatalogState::new("me", "c");
     for (host, upkeep) in [
-        ("me", Upkeep::Membership),
-        ("peer", Upkeep::Membership),
-        ("go", Upkeep::Refresh),
-        ("down", Upkeep::Membership),
+        ("me", ExpiryPolicy::Membership),
+        ("peer", ExpiryPolicy::Membership),
+        ("go", ExpiryPolicy::Refresh),
+        ("down", ExpiryPolicy::Membership),
     ] {
         state.member_up(host, upkeep, now(1));
     }
@@ -368,7 +377,7 @@ fn forget_others_keeps_own_records_and_membership() {
 
 #[test]
 fn forget_others_keeps_the_own_down_state() {
-    let mut state = State::new("me", "c");
+    let mut state = CatalogState::new("me", "c");
     state.member_down("me", now(1));
     state.forget_others("me", now(2));
     assert_eq!(state.presence("me"), Presence::Down);
@@ -377,11 +386,11 @@ fn forget_others_keeps_the_own_down_state() {
 #[test]
 fn live_records_of_agents_have_no_deadline() {
     let record = |host: &str| service(host, "1", at(5), Alive);
-    let (mut one, mut other) = (State::new("me", "c"), State::new("me", "c"));
-    one.member_up("a", Upkeep::Membership, now(1));
+    let (mut one, mut other) = (CatalogState::new("me", "c"), CatalogState::new("me", "c"));
+    one.member_up("a", ExpiryPolicy::Membership, now(1));
     apply(&mut one, record("a"), now(5));
     apply(&mut other, record("a"), now(50));
-    other.member_up("a", Upkeep::Membership, now(60));
+    other.member_up("a", ExpiryPolicy::Membership, now(60));
     assert_eq!(one.deadlines, other.deadlines);
     assert_eq!(one.deadlines, Deadlines::default());
     assert_eq!(one.view.hosts["a"].entries, other.view.hosts["a"].entries);
@@ -389,7 +398,7 @@ fn live_records_of_agents_have_no_deadline() {
 
 #[test]
 fn applied_record_is_not_copied() {
-    let mut state = State::new("me", "c");
+    let mut state = CatalogState::new("me", "c");
     let record = Arc::new(service("a", "1", at(5), Alive));
     state.apply(record.clone(), Author::Peer, now(5)).unwrap();
     assert!(Arc::ptr_eq(state.record("a", "1").unwrap(), &record));
@@ -397,8 +406,8 @@ fn applied_record_is_not_copied() {
 
 #[test]
 fn dead_host_has_one_deadline_for_all_records() {
-    let mut state = State::new("me", "c");
-    state.member_up("a", Upkeep::Refresh, now(1));
+    let mut state = CatalogState::new("me", "c");
+    state.member_up("a", ExpiryPolicy::Refresh, now(1));
     for id in ["1", "2", "3"] {
         receive(&mut state, "a", id, Alive, 5);
     }
@@ -412,7 +421,7 @@ fn dead_host_has_one_deadline_for_all_records() {
 
 #[test]
 fn clone_for_another_host_shares_all_records() {
-    let mut state = State::new("me", "c");
+    let mut state = CatalogState::new("me", "c");
     receive(&mut state, "a", "1", Alive, 5);
     let other = state.seen_from("you");
     assert_eq!(&*other.snapshot().hostname, "you");
@@ -422,8 +431,8 @@ fn clone_for_another_host_shares_all_records() {
 
 #[test]
 fn records_older_than_evicted_tombstones_need_confirmation() {
-    let mut state = State::new("me", "c");
-    state.member_up("a", Upkeep::Membership, now(5));
+    let mut state = CatalogState::new("me", "c");
+    state.member_up("a", ExpiryPolicy::Membership, now(5));
     let tombstones = i128::try_from(TOMBSTONES_MAX).unwrap();
     receive(&mut state, "a", "old", Alive, 5);
     for number in 0..tombstones + 10 {
@@ -443,7 +452,7 @@ fn records_older_than_evicted_tombstones_need_confirmation() {
     let buried = service("a", "3", at(6) + 2, Alive);
     assert_eq!(
         state.apply(buried.clone(), Author::Peer, now(7)),
-        Err(Rejected::Unconfirmed(buried.updated))
+        Err(RecordRejection::Unconfirmed(buried.updated))
     );
     let again = service("a", "3", at(6) + 3, Tombstone);
     assert_eq!(apply(&mut state, again, now(7)), MergeOutcome::Known);
@@ -462,7 +471,7 @@ fn records_older_than_evicted_tombstones_need_confirmation() {
 
 #[test]
 fn change_is_found_without_comparing_all_records() {
-    let mut state = State::new("me", "c");
+    let mut state = CatalogState::new("me", "c");
     for number in 0..1000 {
         receive(&mut state, "a", &number.to_string(), Alive, 5);
     }

@@ -1,7 +1,7 @@
 //! Tests of the CLI-based client, with a shell script in place of `docker`.
 
 use super::*;
-use crate::command_line::CommandLine;
+use crate::command_line::CliConnectionPool;
 
 /// A fake daemon that names each container after the process that responds. The ID in a request
 /// selects a fault.
@@ -24,8 +24,8 @@ done
 "#;
 
 fn client_of(program: Vec<&'static str>) -> DockerClient {
-    let command_line = Arc::new(CommandLine::new(program));
-    DockerClient::with(
+    let command_line = Arc::new(CliConnectionPool::new(program));
+    DockerClient::with_transport(
         Transport::CommandLine(command_line),
         Duration::from_secs(60),
     )

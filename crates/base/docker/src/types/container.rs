@@ -19,7 +19,7 @@ pub(super) type Labels = BTreeMap<String, Option<String>>;
 
 /// An object of which only the ID is read.
 #[derive(Deserialize)]
-pub(crate) struct Identified {
+pub(crate) struct IdOnly {
     #[serde(rename = "Id")]
     pub(crate) id: String,
 }
@@ -165,7 +165,7 @@ impl Container {
     pub fn publish(&mut self, option: &str) {
         let port = option.rsplit(':').next().unwrap_or_default();
         let ports = self.ports.get_or_insert_default();
-        ports.extend(PublishedPort::of_stopped(port, None, None));
+        ports.extend(PublishedPort::for_stopped_container(port, None, None));
     }
 
     /// The display name, without its slash; the short ID if there is no name.
@@ -278,7 +278,7 @@ impl Container {
 
     /// The human-readable status, such as `Exited (1) 3 minutes ago`, or else the state, such as
     /// `exited`.
-    pub fn state_for_people(&self) -> &str {
+    pub fn status_text(&self) -> &str {
         let status = self.status.as_deref().filter(|status| !status.is_empty());
         let state = self.state.as_ref().map(ContainerState::as_str);
         status.or(state).unwrap_or("unknown")
@@ -376,7 +376,7 @@ impl Container {
     }
 
     /// Returns a copy in which these ports are exposed but not published.
-    pub fn unpublishing(&self, ports: &[u16]) -> Self {
+    pub fn with_unpublished(&self, ports: &[u16]) -> Self {
         let mut container = self.clone();
         for port in container.ports.iter_mut().flatten() {
             if ports.contains(&port.private()) {
@@ -387,7 +387,7 @@ impl Container {
     }
 
     /// Returns a copy that also exposes those of the given ports that its listing lacks.
-    pub fn exposing<'a>(&self, exposed: impl Iterator<Item = &'a PublishedPort>) -> Self {
+    pub fn with_exposed<'a>(&self, exposed: impl Iterator<Item = &'a PublishedPort>) -> Self {
         let mut ports = self.ports().to_vec();
         for port in exposed {
             if !ports
@@ -469,7 +469,7 @@ impl Attachment {
 impl PublishedPort {
     /// Builds the port `private`, such as `80/tcp`, for a container that is not running. Without a
     /// fixed host port, the container port's number is used.
-    pub(super) fn of_stopped(
+    pub(super) fn for_stopped_container(
         private: &str,
         ip: Option<String>,
         public: Option<u16>,
@@ -516,12 +516,12 @@ pub fn short_id(id: &str) -> &str {
 #[derive(Debug, Default)]
 pub struct Listing {
     pub containers: Vec<Container>,
-    pub unreadable: Vec<Unreadable>,
+    pub unreadable: Vec<UndecodableContainer>,
 }
 
 /// A listed container that could not be decoded.
 #[derive(Debug)]
-pub struct Unreadable {
+pub struct UndecodableContainer {
     /// Its full ID, if at least that could be read.
     pub id: Option<String>,
     pub reason: String,
@@ -531,7 +531,7 @@ pub struct Unreadable {
 ///
 /// # Errors
 /// Fails if the input is not a JSON array.
-pub fn listing(bytes: &[u8]) -> Result<Listing, serde_json::Error> {
+pub fn parse_listing(bytes: &[u8]) -> Result<Listing, serde_json::Error> {
     let mut listing = Listing::default();
     // Some engines encode an empty list as null.
     for value in serde_json::from_slice::<Option<Vec<Value>>>(bytes)?.unwrap_or_default() {
@@ -546,7 +546,7 @@ pub fn listing(bytes: &[u8]) -> Result<Listing, serde_json::Error> {
         };
         let id = value["Id"].as_str().filter(|id| !id.is_empty());
         let id = id.map(str::to_owned);
-        listing.unreadable.push(Unreadable { id, reason });
+        listing.unreadable.push(UndecodableContainer { id, reason });
     }
     Ok(listing)
 }

@@ -18,7 +18,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// A container, running or not. Times are in RFC 3339, with the year 1 for "never".
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Description {
+pub struct ContainerInspect {
     name: Option<String>,
     #[serde(default, deserialize_with = "or_default")]
     pub id: String,
@@ -119,7 +119,7 @@ pub(super) struct HostPort {
     pub(super) host_port: Option<String>,
 }
 
-impl Description {
+impl ContainerInspect {
     /// Its name, without the slash.
     pub fn name(&self) -> &str {
         self.name

@@ -9,7 +9,7 @@ use super::SERVICE_PORT;
 use crate::signal::parse_signal;
 
 /// Name prefix of the volumes in which `sidecar compose` stores a placement.
-pub const CHOICE_PREFIX: &str = "sidecar-choice-";
+pub const PLACEMENT_VOLUME_PREFIX: &str = "sidecar-choice-";
 
 /// An event of the engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,7 +105,7 @@ impl RawActor {
     }
 
     /// The exit code in an exit event, unless it is 0.
-    fn failure(&self) -> Option<i64> {
+    fn error_exit_code(&self) -> Option<i64> {
         let podman = || self.attribute("containerExitCode");
         let code = self.attribute("exitCode").or_else(podman)?;
         code.parse().ok().filter(|code| *code != 0)
@@ -113,7 +113,7 @@ impl RawActor {
 }
 
 /// Parses one line of the event stream.
-pub(crate) fn event(line: &[u8]) -> EngineEvent {
+pub(crate) fn parse_event(line: &[u8]) -> EngineEvent {
     let (at, action) = match serde_json::from_slice::<RawEvent>(line) {
         Ok(event) => (event.at, event_action(event)),
         Err(_) if line.iter().all(u8::is_ascii_whitespace) => (None, EventAction::Other),
@@ -130,7 +130,7 @@ fn event_action(event: RawEvent) -> EventAction {
     let is_choice = actor
         .attribute("name")
         .unwrap_or(&id)
-        .starts_with(CHOICE_PREFIX);
+        .starts_with(PLACEMENT_VOLUME_PREFIX);
     let names_container = !id.is_empty();
     let of_container = match (event.kind.as_deref(), action.as_str()) {
         (Some("network"), "connect" | "disconnect") => {
@@ -150,7 +150,7 @@ fn event_action(event: RawEvent) -> EventAction {
         }
         (_, "start") => EventAction::Started(id),
         // `died` is Podman's name for `die`.
-        (_, "die" | "died") => match actor.failure() {
+        (_, "die" | "died") => match actor.error_exit_code() {
             None => EventAction::Ended(id),
             Some(exit_code) => EventAction::Failed {
                 id,

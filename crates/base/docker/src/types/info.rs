@@ -52,7 +52,7 @@ impl Info {
 
     /// Whether a daemon restart gives containers new ports. Podman keeps its containers, although
     /// it reports `live-restore` as disabled.
-    pub(crate) fn renews_ports(&self) -> bool {
+    pub(crate) fn reassigns_ports_on_restart(&self) -> bool {
         self.is_docker && self.live_restore_enabled == Some(false)
     }
 

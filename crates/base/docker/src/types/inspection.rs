@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{
     HealthState, HostAddress, PublishedPort,
-    description::{Description, Health, HostPort},
+    description::{ContainerInspect, Health, HostPort},
 };
 use crate::signal::parse_signal;
 
@@ -16,7 +16,7 @@ const HEALTH_OUTPUT_CHARS_MAX: usize = 512;
 
 /// Details from `GET /containers/ID/json` that the listing lacks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Inspected {
+pub struct ContainerDetails {
     /// Start of the current run by the engine's clock, in nanoseconds since the epoch; `None` if the container
     /// does not run.
     pub running_since: Option<i64>,
@@ -90,9 +90,9 @@ impl PortBinding {
     }
 }
 
-impl From<Description> for Inspected {
-    fn from(container: Description) -> Self {
-        let Description {
+impl From<ContainerInspect> for ContainerDetails {
+    fn from(container: ContainerInspect) -> Self {
+        let ContainerInspect {
             state,
             config,
             host_config,
@@ -107,13 +107,13 @@ impl From<Description> for Inspected {
             bindings().filter_map(|(private, binding)| PortBinding::read(private, binding));
         let fixed = bindings().filter_map(|(private, binding)| {
             let public = PortBinding::read(private, binding).map(|fixed| *fixed.numbers.start());
-            PublishedPort::of_stopped(private, binding.host_ip.clone(), public)
+            PublishedPort::for_stopped_container(private, binding.host_ip.clone(), public)
         });
         let publishes_all = host_config.publish_all_ports == Some(true);
         let exposed = config.exposed_ports.iter();
         let others = exposed
             .filter(|(private, _)| bindings().all(|(bound, _)| bound != *private))
-            .filter_map(|(private, _)| PublishedPort::of_stopped(private, None, None))
+            .filter_map(|(private, _)| PublishedPort::for_stopped_container(private, None, None))
             .map(|port| PublishedPort {
                 public: port.public.filter(|_| publishes_all),
                 ..port
@@ -136,13 +136,13 @@ impl From<Description> for Inspected {
             }),
             stop_timeout: config.stop_timeout,
             image: config.image,
-            health: EngineHealth::of(&state.health),
+            health: EngineHealth::from_health(&state.health),
         }
     }
 }
 
 impl EngineHealth {
-    fn of(health: &Health) -> Option<Self> {
+    fn from_health(health: &Health) -> Option<Self> {
         let healthy = match health.status {
             HealthState::Healthy => Some(true),
             HealthState::Unhealthy => Some(false),

@@ -44,14 +44,14 @@ impl RunTracker {
             // The OOM event may arrive after the exit event.
             EventAction::OutOfMemory(_) if self.has_exited => self.last.is_out_of_memory = true,
             EventAction::OutOfMemory(_) => self.current.is_out_of_memory = true,
-            EventAction::Ended(_) => return self.end(0, event.at),
-            EventAction::Failed { exit_code, .. } => return self.end(exit_code, event.at),
+            EventAction::Ended(_) => return self.record_exit(0, event.at),
+            EventAction::Failed { exit_code, .. } => return self.record_exit(exit_code, event.at),
             _ => {}
         }
         false
     }
 
-    fn end(&mut self, exit_code: i64, at: Option<i64>) -> bool {
+    fn record_exit(&mut self, exit_code: i64, at: Option<i64>) -> bool {
         if std::mem::replace(&mut self.has_exited, true) {
             return false;
         }
@@ -68,7 +68,7 @@ impl RunTracker {
 }
 
 impl LastRun {
-    pub(crate) fn of(events: impl IntoIterator<Item = EngineEvent>) -> Self {
+    pub(crate) fn from_events(events: impl IntoIterator<Item = EngineEvent>) -> Self {
         let mut tracker = RunTracker::default();
         for event in events {
             tracker.apply(&event);
@@ -116,7 +116,7 @@ mod tests {
             (vec![], false),
         ] {
             assert_eq!(
-                LastRun::of(events.clone()).is_clean(),
+                LastRun::from_events(events.clone()).is_clean(),
                 is_clean,
                 "{events:?}"
             );
@@ -133,9 +133,9 @@ mod tests {
                     "Action": action,
                     "Actor": { "ID": "a", "Attributes": { "exitCode": code } },
                 });
-                crate::types::event(line.to_string().as_bytes())
+                crate::types::parse_event(line.to_string().as_bytes())
             };
-            let run = LastRun::of(actions.split(' ').map(event));
+            let run = LastRun::from_events(actions.split(' ').map(event));
             (run.exit_code, run.is_out_of_memory, run.was_signalled)
         };
         assert_eq!(

@@ -23,12 +23,12 @@ pub struct Network {
     pub is_internal: bool,
     #[serde(rename = "IPAM")]
     addresses: Option<NetworkAddresses>,
-    containers: Option<HashMap<String, Member>>,
+    containers: Option<HashMap<String, NetworkMember>>,
     labels: Option<Labels>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
-struct Member {
+struct NetworkMember {
     #[serde(rename = "IPv4Address")]
     ipv4: Option<String>,
     #[serde(rename = "IPv6Address")]
@@ -38,12 +38,12 @@ struct Member {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct NetworkAddresses {
-    config: Option<Vec<Pool>>,
+    config: Option<Vec<IpamPool>>,
 }
 
 /// An IPAM pool: one subnet of a network. The serde aliases are the keys in Compose files.
 #[derive(Debug, Clone, Deserialize)]
-pub struct Pool {
+pub struct IpamPool {
     #[serde(rename = "Subnet", alias = "subnet")]
     pub subnet: Option<String>,
     /// The range within the subnet from which Docker allocates addresses.
@@ -82,7 +82,7 @@ impl Network {
         self.pools().filter_map(|pool| pool.subnet.as_deref())
     }
 
-    pub fn pools(&self) -> impl Iterator<Item = &Pool> {
+    pub fn pools(&self) -> impl Iterator<Item = &IpamPool> {
         self.addresses
             .iter()
             .flat_map(|ipam| &ipam.config)

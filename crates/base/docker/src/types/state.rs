@@ -67,7 +67,7 @@ pub enum HealthState {
 
 impl HealthState {
     /// Whether the check passes, or there is none.
-    pub fn is_good(self) -> bool {
+    pub fn is_passing(self) -> bool {
         matches!(self, Self::Unchecked | Self::Healthy)
     }
 }

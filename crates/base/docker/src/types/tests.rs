@@ -5,13 +5,13 @@ use serde_json::{Value, json};
 
 use super::*;
 
-fn inspected(bytes: &[u8]) -> serde_json::Result<Inspected> {
-    serde_json::from_slice::<Description>(bytes).map(Inspected::from)
+fn inspected(bytes: &[u8]) -> serde_json::Result<ContainerDetails> {
+    serde_json::from_slice::<ContainerInspect>(bytes).map(ContainerDetails::from)
 }
 
 #[test]
 fn malformed_container_hides_no_other() {
-    let parsed = listing(
+    let parsed = parse_listing(
         br#"[{"Id":"aa","Image":"a:1","State":"meditating"},
              {"Id":"bb","Created":"yesterday"},
              {"Id":"cc","Ports":null,"Labels":null,"Names":null,"New":{"x":[1]}},
@@ -27,8 +27,8 @@ fn malformed_container_hides_no_other() {
 
 #[test]
 fn error_object_is_no_listing_and_null_is_empty() {
-    assert!(listing(br#"{"message":"no"}"#).is_err());
-    assert!(listing(b"null").unwrap().containers.is_empty());
+    assert!(parse_listing(br#"{"message":"no"}"#).is_err());
+    assert!(parse_listing(b"null").unwrap().containers.is_empty());
 }
 
 #[test]
@@ -39,7 +39,7 @@ fn create_event_has_the_service_ports_of_its_labels() {
         id: "aa".into(),
         service_ports: [10_379].into(),
     };
-    assert_eq!(event(created.to_string().as_bytes()).action, expected);
+    assert_eq!(parse_event(created.to_string().as_bytes()).action, expected);
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn parses_docker_and_podman_events() {
         Ended, Health, Network, Other, OutOfMemory, Paused, Renamed, Resumed, Started,
     };
     let id = || "ab".to_owned();
-    let action_of = |line: Value| event(line.to_string().as_bytes()).action;
+    let action_of = |line: Value| parse_event(line.to_string().as_bytes()).action;
     for (action, expected) in [
         ("start", Started(id())),
         ("die", Ended(id())),
@@ -102,8 +102,11 @@ fn parses_docker_and_podman_events() {
         let line = json!({"Type": "network", "Action": action, "Actor": actor});
         assert_eq!(action_of(line), expected);
     }
-    assert_eq!((event(b"\r").action, event(b"{}").action), (Other, Other));
-    let stamped = event(br#"{"Action":"start","id":"ab","timeNano":7}"#);
+    assert_eq!(
+        (parse_event(b"\r").action, parse_event(b"{}").action),
+        (Other, Other)
+    );
+    let stamped = parse_event(br#"{"Action":"start","id":"ab","timeNano":7}"#);
     assert_eq!(stamped.at, Some(7));
 }
 
@@ -117,7 +120,7 @@ fn malformed_events_are_unreadable() {
         r#"{"Action":7}"#,
         "\u{0}",
     ] {
-        let action = event(line.as_bytes()).action;
+        let action = parse_event(line.as_bytes()).action;
         assert!(matches!(action, EventAction::Unreadable(_)), "{line}");
     }
 }
@@ -155,7 +158,7 @@ fn parses_full_and_empty_inspections() {
         public: Some(public),
         kind: Some(kind.to_owned()),
     };
-    let full = Inspected {
+    let full = ContainerDetails {
         removes_itself: false,
         resolv_conf: std::path::PathBuf::new(),
         process: None,
@@ -191,7 +194,7 @@ fn parses_full_and_empty_inspections() {
         is_out_of_memory: true,
     };
     assert_eq!(parsed.unwrap(), full);
-    assert_eq!(inspected(b"{}").unwrap(), Inspected::default());
+    assert_eq!(inspected(b"{}").unwrap(), ContainerDetails::default());
     let ended = br#"{"State":{"Running":false,"StartedAt":"1970-01-01T00:00:01Z"},"Config":{"StopSignal":9}}"#;
     let ended = inspected(ended).unwrap();
     assert_eq!((ended.running_since, ended.stop_signal), (None, Some(9)));
@@ -228,7 +231,7 @@ fn reads_health_from_docker_and_podman_inspections() {
 /// As Podman 4.3.1 lists a container with one port at a wildcard and one at an address.
 #[test]
 fn parses_podman_listing() {
-    let parsed = listing(
+    let parsed = parse_listing(
         br#"[{"Id":"fea6fea0885ceb35","Names":["/portx"],"Image":"localhost/lab/httpd:1.0",
              "Created":1795449946,"Ports":[{"PrivatePort":81,"PublicPort":18081,"Type":"tcp"},
              {"IP":"127.0.0.1","PrivatePort":80,"PublicPort":18080,"Type":"tcp"}],
@@ -253,7 +256,7 @@ fn parses_podman_listing() {
 /// As Podman 4.3.1 and 5.8.6 list the pod `shop`, and a container of a directory.
 #[test]
 fn infra_containers_of_podman_are_left_out() {
-    let parsed = listing(
+    let parsed = parse_listing(
         br#"[{"Id":"3adb85831c66c617","Names":["/9e426c1890ac-infra"],
               "Image":"localhost/podman-pause:4.3.1-0","ImageID":"sha256:0490743edafad35b","Command":"",
               "Ports":[{"PrivatePort":80,"PublicPort":9080,"Type":"tcp"}],
@@ -283,7 +286,7 @@ fn short_id_never_splits_a_character() {
 #[test]
 fn unknown_states_are_no_error() {
     let document = json!({"State": {"Status": "stopping", "Health": {"Status": "reset"}}});
-    let container: Description = serde_json::from_value(document).unwrap();
+    let container: ContainerInspect = serde_json::from_value(document).unwrap();
     assert_eq!(container.state.status.as_str(), "stopping");
     assert_eq!(container.state.health.status, HealthState::Other);
 }

@@ -11,7 +11,7 @@ use super::{Connection, InstancePort};
 use crate::{
     bind_address,
     port_owner::{PROCESSES_MAX, process_name, processes, socket_inodes},
-    socket_table::{CLOSE_WAIT, ESTABLISHED, FIN_WAIT_1, LISTEN, SYN_RECEIVED, Socket},
+    socket_table::{CLOSE_WAIT, ESTABLISHED, FIN_WAIT_1, LISTEN, SYN_RECEIVED, SocketEntry},
 };
 
 /// Container engine processes that hold a published port open, although connections bypass them.
@@ -22,7 +22,7 @@ const SHORT_ID_CHARS: usize = 12;
 
 /// Selects the sockets that represent the connections to one port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Filter {
+pub(super) enum SocketFilter {
     /// Sockets of this host that are connected to the address.
     Outgoing(SocketAddr),
     /// Sockets that a process on this host accepted at the address.
@@ -34,7 +34,7 @@ pub(super) enum Filter {
 
 /// Result of scanning all visible processes.
 #[derive(Default)]
-struct Survey {
+struct ProcessScan {
     /// One PID for each container with its own network namespace, keyed by short container ID.
     containers: HashMap<String, u32>,
     /// Addresses on which a process listens in this host's network namespace.
@@ -42,42 +42,42 @@ struct Survey {
 }
 
 /// Returns the filter for each port; `None` if no visible table has its connections.
-pub(super) fn filters(ports: &[InstancePort]) -> Vec<Option<Filter>> {
-    let survey = survey();
+pub(super) fn filters(ports: &[InstancePort]) -> Vec<Option<SocketFilter>> {
+    let survey = scan_processes();
     ports.iter().map(|port| survey.filter(port)).collect()
 }
 
-impl Survey {
-    fn filter(&self, port: &InstancePort) -> Option<Filter> {
+impl ProcessScan {
+    fn filter(&self, port: &InstancePort) -> Option<SocketFilter> {
         let address = port.address;
         if port.is_relayed {
-            return Some(Filter::Outgoing(address));
+            return Some(SocketFilter::Outgoing(address));
         }
         if let Some(process) = self.containers.get(&port.id) {
-            return Some(Filter::Container(*process));
+            return Some(SocketFilter::Container(*process));
         }
         let accepts = |bound: &SocketAddr| {
             *bound == address || (bound.ip().is_unspecified() && bound.port() == address.port())
         };
         let is_here = self.listeners.iter().any(accepts) && bind_address::is_present(address.ip());
-        is_here.then_some(Filter::Accepted(address))
+        is_here.then_some(SocketFilter::Accepted(address))
     }
 }
 
-fn survey() -> Survey {
-    let sockets = read("self").unwrap_or_default().into_iter();
+fn scan_processes() -> ProcessScan {
+    let sockets = read_sockets("self").unwrap_or_default().into_iter();
     let listening = sockets.filter(|socket| socket.state == LISTEN);
     let mut listening: HashMap<_, _> = listening
         .map(|socket| (socket.inode, socket.local))
         .collect();
-    let own_network = network("self");
-    let mut survey = Survey::default();
+    let own_network = network_namespace_id("self");
+    let mut survey = ProcessScan::default();
     for process in processes().take(PROCESSES_MAX) {
-        let is_apart =
-            network(&process.to_string()).is_some_and(|other| Some(other) != own_network);
+        let is_apart = network_namespace_id(&process.to_string())
+            .is_some_and(|other| Some(other) != own_network);
         if is_apart && let Some(id) = container_of(process) {
             let first = survey.containers.entry(id).or_insert(process);
-            *first = older(*first, process);
+            *first = older_process(*first, process);
         }
         // Check processes in other namespaces too: systemd may have passed them a host socket.
         if !PORT_HOLDERS.contains(&&*process_name(process)) {
@@ -90,7 +90,7 @@ fn survey() -> Survey {
 
 /// Returns the PID that started first, as a container's first process outlives the others. That
 /// need not be the lower number, since PIDs wrap around.
-fn older(one: u32, other: u32) -> u32 {
+fn older_process(one: u32, other: u32) -> u32 {
     /// The position of `starttime` among the fields after the program's name.
     const START_TIME: usize = 19;
     let start_time = |process: &u32| {
@@ -110,24 +110,24 @@ fn older(one: u32, other: u32) -> u32 {
 
 /// Identifies a process's network namespace. Unlike reading the link `ns/net`, this needs no
 /// privilege.
-fn network(process: &str) -> Option<u64> {
+fn network_namespace_id(process: &str) -> Option<u64> {
     Some(fs::metadata(format!("/proc/{process}/net/tcp")).ok()?.ino())
 }
 
 /// Returns the local and remote port of each TCP connection of a process; empty if it is in another
 /// network namespace. If its descriptors are hidden, as with file capabilities, returns all
 /// connections in the namespace.
-pub fn of_process(process: u32) -> Vec<(u16, u16)> {
-    let other = network(&process.to_string());
-    if other.is_none() || other != network("self") {
+pub fn ports_of_process(process: u32) -> Vec<(u16, u16)> {
+    let other = network_namespace_id(&process.to_string());
+    if other.is_none() || other != network_namespace_id("self") {
         return Vec::new();
     }
     let inodes: HashSet<_> = socket_inodes(process).collect();
-    let mut sockets = read("self").unwrap_or_default();
+    let mut sockets = read_sockets("self").unwrap_or_default();
     sockets.retain(|socket| {
         socket.state != LISTEN && (inodes.is_empty() || inodes.contains(&socket.inode))
     });
-    let ports = |socket: &Socket| (socket.local.port(), socket.peer.port());
+    let ports = |socket: &SocketEntry| (socket.local.port(), socket.peer.port());
     sockets.iter().map(ports).collect()
 }
 
@@ -139,21 +139,23 @@ fn container_of(process: u32) -> Option<String> {
     Some(id[..SHORT_ID_CHARS].to_owned())
 }
 
-pub(super) fn connections(filters: &[Option<Filter>]) -> Vec<Option<Vec<Connection>>> {
-    let of_host = read("self");
-    let of_port = |filter: &Option<Filter>| match (*filter)? {
-        filter @ Filter::Container(process) => Some(filter.select(&read(&process.to_string())?)),
+pub(super) fn connections(filters: &[Option<SocketFilter>]) -> Vec<Option<Vec<Connection>>> {
+    let of_host = read_sockets("self");
+    let of_port = |filter: &Option<SocketFilter>| match (*filter)? {
+        filter @ SocketFilter::Container(process) => {
+            Some(filter.select(&read_sockets(&process.to_string())?))
+        }
         filter => Some(filter.select(of_host.as_ref()?)),
     };
     filters.iter().map(of_port).collect()
 }
 
-impl Filter {
-    fn select(self, sockets: &[Socket]) -> Vec<Connection> {
+impl SocketFilter {
+    fn select(self, sockets: &[SocketEntry]) -> Vec<Connection> {
         let listening = sockets.iter().filter(|socket| socket.state == LISTEN);
         let ports = BTreeSet::from_iter(listening.map(|socket| socket.local.port()));
         let connections = sockets.iter().filter_map(|socket| {
-            let Socket {
+            let SocketEntry {
                 local, peer, state, ..
             } = *socket;
             // After the server has closed its socket, the end of its response may still be on the way.
@@ -179,7 +181,7 @@ impl Filter {
 }
 
 /// Reads the TCP sockets in a process's network namespace; `None` if the process has exited.
-fn read(process: &str) -> Option<Vec<Socket>> {
+fn read_sockets(process: &str) -> Option<Vec<SocketEntry>> {
     let mut tables = fs::read_to_string(format!("/proc/{process}/net/tcp")).ok()?;
     // A kernel without IPv6 has no second table.
     tables.extend(fs::read_to_string(format!("/proc/{process}/net/tcp6")));
@@ -188,12 +190,12 @@ fn read(process: &str) -> Option<Vec<Socket>> {
 
 /// Parses socket tables and drops duplicates. The kernel emits a table in chunks, and repeats lines
 /// if sockets are opened between two chunks.
-fn distinct_sockets(tables: &str) -> Vec<Socket> {
+fn distinct_sockets(tables: &str) -> Vec<SocketEntry> {
     let mut seen = BTreeSet::new();
     let sockets = tables
         .lines()
-        .filter_map(Socket::parse)
-        .map(Socket::to_canonical);
+        .filter_map(SocketEntry::parse)
+        .map(SocketEntry::to_canonical);
     sockets.filter(|socket| seen.insert(*socket)).collect()
 }
 
@@ -202,13 +204,16 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::connections::Observer;
+    use crate::connections::ConnectionObserver;
 
     #[test]
     fn older_process_is_found_in_either_order() {
         let (init, own, exited) = (1, std::process::id(), u32::MAX);
-        assert_eq!([older(init, own), older(own, init)], [init; 2]);
-        assert_eq!(older(exited, own), own);
+        assert_eq!(
+            [older_process(init, own), older_process(own, init)],
+            [init; 2]
+        );
+        assert_eq!(older_process(exited, own), own);
     }
 
     #[test]
@@ -222,7 +227,7 @@ mod tests {
         };
         let (here, elsewhere) = ([127, 0, 0, 1], [192, 0, 2, 1]);
         let ports = [port(here, false), port(here, true), port(elsewhere, false)];
-        let observer = Observer::new(&ports);
+        let observer = ConnectionObserver::new(&ports);
         let counts = || {
             Vec::from_iter(
                 observer
@@ -257,13 +262,13 @@ mod tests {
             ("127.0.0.1:80", "127.0.0.1:40000", ESTABLISHED),
             ("172.17.0.2:40000", "10.0.0.4:5432", ESTABLISHED),
         ];
-        let sockets = sockets.map(|(local, peer, state)| Socket {
+        let sockets = sockets.map(|(local, peer, state)| SocketEntry {
             local: local.parse().unwrap(),
             peer: peer.parse().unwrap(),
             state,
             inode: 0,
         });
-        let open = Filter::Container(1).select(&sockets).into_iter();
+        let open = SocketFilter::Container(1).select(&sockets).into_iter();
         let clients = Vec::from_iter(open.map(|connection| connection.client.to_string()));
         assert_eq!(clients, ["10.0.0.1", "10.0.0.2"]);
     }

@@ -14,7 +14,7 @@ use super::HttpError;
 use crate::connector::{Address, split_authority};
 
 /// Characters that a request line cannot contain.
-const NOT_IN_PATHS: &AsciiSet = &CONTROLS
+const PATH_ENCODE_SET: &AsciiSet = &CONTROLS
     .add(b' ')
     .add(b'"')
     .add(b'<')
@@ -74,7 +74,7 @@ impl HttpUrl {
             None => (None, authority),
         };
         let (host, port) =
-            split_authority(authority).map_err(|reason| fail(shown_reason(url, reason)))?;
+            split_authority(authority).map_err(|reason| fail(redact_reason(url, reason)))?;
         let authority = match (host.contains(':'), port) {
             (false, _) => authority.to_owned(),
             (true, Some(port)) => format!("[{host}]:{port}"),
@@ -109,13 +109,13 @@ impl HttpUrl {
             format!("{}{location}", &base[..=base.rfind('/').unwrap_or(0)])
         };
         Ok(Self {
-            path: encode_path(&without_dots(&path)),
+            path: encode_path(&remove_dot_segments(&path)),
             ..self.clone()
         })
     }
 
     /// Whether both URLs have the same origin: scheme, host and port.
-    pub(super) fn is_same_server(&self, other: &Self) -> bool {
+    pub(super) fn is_same_origin(&self, other: &Self) -> bool {
         let (this, that) = (&self.address, &other.address);
         self.scheme == other.scheme
             && this.port == that.port
@@ -182,7 +182,7 @@ pub fn without_credentials(url: &str) -> String {
 
 /// Returns `reason` for an error message, or a generic text if the URL may contain a password,
 /// which `reason` could quote.
-pub fn shown_reason(url: &str, reason: String) -> String {
+pub fn redact_reason(url: &str, reason: String) -> String {
     if url.contains('@') || without_credentials(url) != url {
         return "its host or port is invalid, or its password has characters that are not \
                 percent-encoded"
@@ -208,11 +208,11 @@ fn has_scheme(reference: &str) -> bool {
 fn encode_path(path: &str) -> String {
     let path = path.split('#').next().unwrap_or_default();
     let slash = if path.starts_with('/') { "" } else { "/" };
-    format!("{slash}{}", utf8_percent_encode(path, NOT_IN_PATHS))
+    format!("{slash}{}", utf8_percent_encode(path, PATH_ENCODE_SET))
 }
 
 /// Removes `.` and `..` from a path (RFC 3986 §5.2.4); the query is left alone.
-fn without_dots(path: &str) -> String {
+fn remove_dot_segments(path: &str) -> String {
     let (path, rest) = path.split_at(path.find(['?', '#']).unwrap_or(path.len()));
     let mut kept: Vec<&str> = Vec::new();
     let mut segments = path.split('/').skip(1).peekable();
@@ -380,7 +380,7 @@ mod tests {
             ("https://web:80/", false),
             ("http://web.example/", false),
         ] {
-            assert_eq!(parse(url).is_same_server(&base), is_same, "{url}");
+            assert_eq!(parse(url).is_same_origin(&base), is_same, "{url}");
         }
     }
 

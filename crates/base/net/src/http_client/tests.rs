@@ -48,7 +48,7 @@ async fn read_head(stream: &mut (impl AsyncRead + Unpin)) -> String {
 }
 
 async fn get_with(url: &str, headers: HeaderMap) -> Result<Response, HttpError> {
-    let client = HttpClient::new(crate::test_tls::trusting());
+    let client = HttpClient::new(crate::test_tls::trusting_dialer());
     client.get(url, headers, AMPLE).await
 }
 
@@ -220,7 +220,7 @@ async fn silent_server_times_out() {
     let (request, mut stream) = start_request().await;
     tokio::time::pause();
     tokio::time::advance(AMPLE).await;
-    let HttpError::Late { late, .. } = request.await.unwrap().unwrap_err() else {
+    let HttpError::Timeout { late, .. } = request.await.unwrap().unwrap_err() else {
         panic!("another error than a timeout")
     };
     assert_eq!((late.doing, late.limit), ("waiting for the answer", AMPLE));

@@ -10,7 +10,7 @@ use crate::interface::NextHop;
 /// If the netlink request fails.
 #[cfg(target_os = "linux")]
 pub fn way_to(destination: SocketAddr) -> io::Result<NextHop> {
-    crate::linux::rtnetlink::way_to(destination).map_err(io::Error::other)
+    crate::linux::rtnetlink::next_hop_to(destination).map_err(io::Error::other)
 }
 
 /// Returns whether `destination` is an address of this host, which then is the source of packets to itself.

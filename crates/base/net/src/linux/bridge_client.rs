@@ -33,7 +33,7 @@ const VETH_PEER: u16 = 1;
 const VETH: &str = "veth";
 /// `RT_TABLE_MAIN` and `RTPROT_STATIC`.
 const TABLE_MAIN: u8 = 254;
-const BY_ADMINISTRATOR: u8 = 4;
+const PROTOCOL_STATIC: u8 = 4;
 
 /// A client on a bridge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,7 +52,7 @@ impl BridgeClient {
     ///
     /// # Errors
     /// Usually missing privileges: this process needs the capabilities `NET_ADMIN` and `SYS_ADMIN`.
-    pub fn test(
+    pub fn probe(
         self,
         targets: Vec<SocketAddr>,
         limit: Duration,
@@ -62,7 +62,7 @@ impl BridgeClient {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()?;
-            Ok(runtime.block_on(half_open::test_all(&targets, limit)))
+            Ok(runtime.block_on(half_open::probe_all(&targets, limit)))
         });
         client
             .join()
@@ -95,7 +95,7 @@ impl BridgeClient {
 
         // `struct rtmsg` for the default route: family, lengths of the prefixes, type of service, table, origin, scope,
         // type, flags.
-        let mut route = vec![IPV4, 0, 0, 0, TABLE_MAIN, BY_ADMINISTRATOR, 0, UNICAST];
+        let mut route = vec![IPV4, 0, 0, 0, TABLE_MAIN, PROTOCOL_STATIC, 0, UNICAST];
         route.extend([0; 4]);
         let gateway = self.gateway.octets();
         AttributeWriter::new(&mut route).bytes(ROUTE_GATEWAY, &gateway);

@@ -7,10 +7,10 @@ use catalog::BridgePort;
 
 use super::rtnetlink::{family_and_bits, read_number};
 use crate::{
+    address_ownership::port_at,
     linux::netlink::{
         DUMP, attributes::AttributeReader, exchange, protocols::NETLINK_ROUTE, read_ip,
     },
-    residence::port_at,
 };
 
 /// `RTM_GETNEIGH`.
@@ -28,12 +28,12 @@ const BRIDGE: u8 = 7;
 /// to that address. Needs no privilege.
 pub fn bridge_port(ip: IpAddr) -> Option<BridgePort> {
     let (family, _) = family_and_bits(ip);
-    let (bridge, link_address) = find(family, |interface, neighbour| {
+    let (bridge, link_address) = find_neighbour(family, |interface, neighbour| {
         let is_wanted = read_ip(neighbour.value(DESTINATION)?)? == ip;
         let link_address = neighbour.value(LINK_ADDRESS).filter(|_| is_wanted)?;
         Some((interface, link_address.to_vec()))
     })?;
-    let index = find(BRIDGE, |port, entry| {
+    let index = find_neighbour(BRIDGE, |port, entry| {
         let is_in_bridge = read_number(entry.value(MASTER)?)? == bridge;
         (is_in_bridge && entry.value(LINK_ADDRESS)? == link_address).then_some(port)
     })?;
@@ -42,7 +42,10 @@ pub fn bridge_port(ip: IpAddr) -> Option<BridgePort> {
 
 /// Dumps the neighbour entries of `family`, and returns the first result of `select`, which gets
 /// each entry's interface index and attributes.
-fn find<T>(family: u8, select: impl Fn(u32, AttributeReader<'_>) -> Option<T>) -> Option<T> {
+fn find_neighbour<T>(
+    family: u8,
+    select: impl Fn(u32, AttributeReader<'_>) -> Option<T>,
+) -> Option<T> {
     let read = |entry: &[u8]| {
         let (header, attributes) = entry.split_first_chunk::<HEADER_BYTES>()?;
         select(read_number(&header[4..])?, AttributeReader::new(attributes))

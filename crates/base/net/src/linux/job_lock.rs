@@ -23,7 +23,7 @@ const MESSAGE_BYTES_MAX: usize = 32 << 10;
 
 /// Request for the lock of a job.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Request {
+pub struct LockRequest {
     /// A name such as `shop/migrate`.
     pub job: String,
     /// The services that the job depends on.
@@ -32,11 +32,11 @@ pub struct Request {
 
 /// A request from a lock container or stand-in to the agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Question {
-    Lock(Request),
+pub enum AgentQuery {
+    Lock(LockRequest),
     /// A stand-in asks whether it may exit. A 0.5.0 agent closes the connection instead of
     /// replying.
-    End {
+    MayExit {
         service: String,
         /// Time since the stand-in's stop signal. Only 0.6.0 agents use it.
         waited: Duration,
@@ -54,7 +54,7 @@ pub enum Reply {
     Failed(String),
 }
 
-impl Request {
+impl LockRequest {
     fn parse(text: &str) -> Option<Self> {
         let mut words = text.strip_prefix("lock ")?.split(' ').map(str::to_owned);
         Some(Self {
@@ -64,13 +64,13 @@ impl Request {
     }
 }
 
-impl Question {
+impl AgentQuery {
     fn parse(text: &str) -> Option<Self> {
         let Some(rest) = text.strip_prefix("end ") else {
-            return Request::parse(text).map(Self::Lock);
+            return LockRequest::parse(text).map(Self::Lock);
         };
         let mut words = rest.split(' ');
-        Some(Self::End {
+        Some(Self::MayExit {
             service: words.next()?.to_owned(),
             waited: Duration::from_millis(words.next()?.parse().ok()?),
         })
@@ -96,16 +96,16 @@ impl Question {
     }
 }
 
-impl fmt::Display for Question {
+impl fmt::Display for AgentQuery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Lock(request) => request.fmt(f),
-            Self::End { service, waited } => write!(f, "end {service} {}", waited.as_millis()),
+            Self::MayExit { service, waited } => write!(f, "end {service} {}", waited.as_millis()),
         }
     }
 }
 
-impl fmt::Display for Request {
+impl fmt::Display for LockRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "lock {}", self.job)?;
         let mut dependencies = self.dependencies.iter();
@@ -160,12 +160,12 @@ mod tests {
     #[test]
     fn released_messages_are_read_and_written() {
         for text in ["lock shop/migrate", "lock shop/migrate shop/db shop/redis"] {
-            let request = Request::parse(text).unwrap();
+            let request = LockRequest::parse(text).unwrap();
             assert_eq!(request.job, "shop/migrate");
             assert_eq!(request.to_string(), text);
         }
         for text in ["lock shop/migrate", "end shop/db 1500"] {
-            assert_eq!(Question::parse(text).unwrap().to_string(), text);
+            assert_eq!(AgentQuery::parse(text).unwrap().to_string(), text);
         }
         for text in ["granted a b", "held a b", "failed a b"] {
             assert_eq!(Reply::parse(text).unwrap().to_string(), text);

@@ -10,7 +10,7 @@ use std::{io, net::IpAddr};
 pub use netlink_sys::{Socket, protocols};
 
 /// Length of a message header.
-pub const HEAD_BYTES: usize = 16;
+pub const HEADER_BYTES: usize = 16;
 /// `NLM_F_REQUEST`, `_ACK`, `_EXCL`, `_DUMP`, `_CREATE` and `_APPEND`.
 pub const REQUEST: u16 = 0x1;
 pub const ACK: u16 = 0x4;
@@ -143,12 +143,12 @@ impl<'a> Iterator for Messages<'a> {
     type Item = Message<'a>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let head = self.0.first_chunk::<HEAD_BYTES>()?;
+        let head = self.0.first_chunk::<HEADER_BYTES>()?;
         let number =
             |at: usize| u32::from_ne_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
         let word = |at: usize| u16::from_ne_bytes([head[at], head[at + 1]]);
         let length = usize::try_from(number(0)).ok()?;
-        let content = self.0.get(HEAD_BYTES..length)?;
+        let content = self.0.get(HEADER_BYTES..length)?;
         self.0 = self.0.get(length.next_multiple_of(4)..).unwrap_or(&[]);
         Some(Message {
             kind: word(4),

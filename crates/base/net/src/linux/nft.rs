@@ -2,7 +2,7 @@
 //! and the output of `nft --debug=netlink`.
 //!
 //! `batch`, `expressions` and `table` encode messages, and `socket` exchanges them with the kernel.
-//! `kept_table` keeps a small table in its desired state, and rebuilds it if another program
+//! `managed_table` keeps a small table in its desired state, and rebuilds it if another program
 //! changes it. `changes` reports changes by other programs, and `chains` lists their chains.
 //! `conntrack` reads and deletes connection tracking entries.
 //!
@@ -13,6 +13,6 @@ pub mod chains;
 pub mod changes;
 pub mod conntrack;
 pub mod expressions;
-pub mod kept_table;
+pub mod managed_table;
 pub mod socket;
 pub mod table;

@@ -11,24 +11,24 @@ use std::{
 };
 
 /// Delay between attempts to take the lock.
-pub const INTERVAL: Duration = Duration::from_millis(500);
+pub const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of characters of the project name that fit into the socket name.
 const NAME_CHARS: usize = 80;
 
 /// Error: another process holds the lock.
 #[derive(Debug)]
-pub struct Taken;
+pub struct LockHeld;
 
-pub fn name(command: &str, project: &str) -> String {
+pub fn lock_name(command: &str, project: &str) -> String {
     format!("sidecar-{command}-{project:.NAME_CHARS$}")
 }
 
 /// Takes the lock, which is held until the socket is dropped. Returns `Ok(None)` if abstract
 /// sockets are forbidden, which must not block a deploy.
-pub fn try_take(name: &str) -> Result<Option<UnixDatagram>, Taken> {
+pub fn try_lock(name: &str) -> Result<Option<UnixDatagram>, LockHeld> {
     match SocketAddr::from_abstract_name(name).and_then(|address| UnixDatagram::bind_addr(&address))
     {
-        Err(error) if error.kind() == io::ErrorKind::AddrInUse => Err(Taken),
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => Err(LockHeld),
         outcome => Ok(outcome.ok()),
     }
 }
@@ -36,12 +36,12 @@ pub fn try_take(name: &str) -> Result<Option<UnixDatagram>, Taken> {
 /// Signals to the agent that a deploy is changing the project's containers, until the returned
 /// socket is dropped.
 pub fn mark_rollout(project: &str) -> Option<UnixDatagram> {
-    try_take(&name("rollout", project)).ok()?
+    try_lock(&lock_name("rollout", project)).ok()?
 }
 
 /// Whether a deploy is changing the project's containers; see [`mark_rollout`].
 pub fn has_rollout(project: &str) -> bool {
-    let address = SocketAddr::from_abstract_name(name("rollout", project));
+    let address = SocketAddr::from_abstract_name(lock_name("rollout", project));
     address
         .and_then(|address| UnixDatagram::unbound()?.connect_addr(&address))
         .is_ok()

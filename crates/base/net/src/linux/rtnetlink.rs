@@ -41,7 +41,7 @@ const ADDRESS_HEADER_BYTES: usize = 8;
 pub(super) const ADDRESS: u16 = 1;
 pub(super) const ADDRESS_LOCAL: u16 = 2;
 /// `IFA_F_NODAD`.
-const FLAG_NO_DETECTION: u8 = 0x02;
+const FLAG_NO_DAD: u8 = 0x02;
 /// `IFA_F_TEMPORARY`, `_DADFAILED`, `_DEPRECATED` and `_TENTATIVE`.
 const FLAGS_UNSTABLE: u8 = 0x01 | 0x08 | 0x20 | 0x40;
 /// `RTM_GETROUTE`.
@@ -91,8 +91,8 @@ pub fn addresses() -> Result<Vec<IpAddr>, NetlinkError> {
 }
 
 /// Asks for the route to `destination`, as `ip route get` does.
-pub(crate) fn way_to(destination: SocketAddr) -> Result<NextHop, NetlinkError> {
-    Ok(route_to(destination, read_way)?.unwrap_or(NextHop::Unknown))
+pub(crate) fn next_hop_to(destination: SocketAddr) -> Result<NextHop, NetlinkError> {
+    Ok(route_to(destination, read_next_hop)?.unwrap_or(NextHop::Unknown))
 }
 
 /// Returns the source address of the route to `destination`.
@@ -135,7 +135,7 @@ fn route_to<T>(
     }
 }
 
-fn read_way(route: &[u8]) -> Option<NextHop> {
+fn read_next_hop(route: &[u8]) -> Option<NextHop> {
     let (header, attributes) = route.split_first_chunk::<ROUTE_HEADER_BYTES>()?;
     let attributes = AttributeReader::new(attributes);
     let interface = attributes.value(ROUTE_INTERFACE).and_then(read_number);
@@ -199,7 +199,7 @@ fn read_interface(link: &[u8]) -> Option<(u32, Interface)> {
         let text = String::from_utf8_lossy(bytes.unwrap_or_default());
         text.trim_end_matches('\0').to_owned()
     };
-    let info = attributes.within(LINK_INFO);
+    let info = attributes.nested(LINK_INFO);
     let index = read_number(&header[4..])?;
     let flags = read_number(&header[8..])?;
     let interface = Interface {
@@ -259,7 +259,7 @@ pub(super) fn link_header(index: u32, flags: u32) -> Vec<u8> {
 
 fn add_address(address: IpAddr, index: u32) -> Result<(), NetlinkError> {
     // Skips duplicate address detection, which would delay binding an IPv6 address for a moment.
-    let mut message = address_header(address, FLAG_NO_DETECTION, index);
+    let mut message = address_header(address, FLAG_NO_DAD, index);
     let mut attributes = AttributeWriter::new(&mut message);
     attributes.bytes(ADDRESS, &ip_bytes(address));
     attributes.bytes(ADDRESS_LOCAL, &ip_bytes(address));

@@ -29,14 +29,14 @@ const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const SOCK_DESTROY: u16 = 21;
 /// Socket filter of a request: protocol number, bitmask of extensions, and bitmask of socket
 /// states.
-pub type Selection = (u8, u8, u32);
+pub type SocketSelection = (u8, u8, u32);
 /// Sockets that accept connections or datagrams from anyone.
-const TCP_LISTEN: Selection = (6, 0, 1 << 10);
-const UDP_UNCONNECTED: Selection = (17, 0, 1 << 7);
+const TCP_LISTEN: SocketSelection = (6, 0, 1 << 10);
+const UDP_UNCONNECTED: SocketSelection = (17, 0, 1 << 7);
 /// TCP sockets in the ESTABLISHED or SYN_RECV state.
-const TCP_ARRIVED: Selection = (6, 0, (1 << 1) | (1 << 3));
+const TCP_ESTABLISHED_OR_SYN_RECV: SocketSelection = (6, 0, (1 << 1) | (1 << 3));
 /// `struct inet_diag_sockid`: two ports, two addresses, interface and cookie.
-pub type Identity = [u8; 48];
+pub type SocketId = [u8; 48];
 /// Offsets in `inet_diag_sockid`: source address, destination address, interface and cookie.
 const SOURCE: usize = 4;
 const DESTINATION: usize = 20;
@@ -61,7 +61,7 @@ const DOCKERD: &str = "dockerd";
 ///
 /// # Errors
 /// When the sock_diag query fails.
-pub fn unaccepted(
+pub fn addresses_without_acceptor(
     protocol: Protocol,
     mut addresses: BTreeSet<SocketAddr>,
 ) -> Result<BTreeSet<SocketAddr>, NetlinkError> {
@@ -75,13 +75,13 @@ pub fn unaccepted(
         let mut ips = [address.ip()].into_iter().chain(any);
         ips.find_map(|ip| listening.get(&SocketAddr::new(ip, address.port())))
     };
-    let accepted = accepted(addresses.iter().filter_map(inode).copied().collect());
+    let accepted = inodes_with_acceptor(addresses.iter().filter_map(inode).copied().collect());
     addresses.retain(|address| inode(address).is_none_or(|inode| !accepted.contains(inode)));
     Ok(addresses)
 }
 
 /// Returns those of the sockets that belong to a process other than [`DOCKERD`].
-fn accepted(mut wanted: BTreeSet<u64>) -> BTreeSet<u64> {
+fn inodes_with_acceptor(mut wanted: BTreeSet<u64>) -> BTreeSet<u64> {
     let mut owned = BTreeSet::new();
     for process in processes().filter(|process| process_name(*process) != DOCKERD) {
         owned.extend(socket_inodes(process).filter(|inode| wanted.remove(inode)));
@@ -105,7 +105,7 @@ pub fn close_listener(address: SocketAddr) {
 
 /// Closes one socket that listens at exactly this address.
 pub fn destroy_listener(address: SocketAddr) -> Result<(), NetlinkError> {
-    let (family, identity) = identify(address, (Ipv4Addr::UNSPECIFIED, 0).into());
+    let (family, identity) = encode_socket_id(address, (Ipv4Addr::UNSPECIFIED, 0).into());
     destroy(family, &identity)
 }
 
@@ -120,8 +120,8 @@ pub fn control_group_of(protocol: Protocol, from: SocketAddr, to: SocketAddr) ->
     let (from, to) = (canonical(from), canonical(to));
     // For UDP the kernel expects the addresses of a packet that the socket would receive.
     let (number, (family, identity)) = match protocol {
-        Protocol::Tcp => (TCP_LISTEN.0, identify(from, to)),
-        Protocol::Udp => (UDP_UNCONNECTED.0, identify(to, from)),
+        Protocol::Tcp => (TCP_LISTEN.0, encode_socket_id(from, to)),
+        Protocol::Udp => (UDP_UNCONNECTED.0, encode_socket_id(to, from)),
     };
     let mut message = Vec::with_capacity(DESCRIPTION_BYTES_MAX);
     write_message(&mut message, (SOCK_DIAG_BY_FAMILY, 0), 0, |bytes| {
@@ -148,8 +148,8 @@ pub fn control_group_of(protocol: Protocol, from: SocketAddr, to: SocketAddr) ->
 }
 
 /// Returns the address family and the `inet_diag_sockid` of a socket, with a wildcard cookie.
-fn identify(source: SocketAddr, destination: SocketAddr) -> (u8, Identity) {
-    let mut identity: Identity = [0; 48];
+fn encode_socket_id(source: SocketAddr, destination: SocketAddr) -> (u8, SocketId) {
+    let mut identity: SocketId = [0; 48];
     identity[..2].copy_from_slice(&source.port().to_be_bytes());
     identity[2..4].copy_from_slice(&destination.port().to_be_bytes());
     for (offset, address) in [(SOURCE, source), (DESTINATION, destination)] {
@@ -185,15 +185,15 @@ pub(crate) fn has_datagram_socket(address: SocketAddr) -> bool {
 pub(crate) fn has_request(from: u16, to: u16) -> bool {
     let ports = [to.to_be_bytes(), from.to_be_bytes()].concat();
     let mut is_seen = false;
-    let listed = list(TCP_ARRIVED, &[], |socket| {
-        is_seen |= identity(socket).is_some_and(|(_, identity)| identity.starts_with(&ports));
+    let listed = list(TCP_ESTABLISHED_OR_SYN_RECV, &[], |socket| {
+        is_seen |= read_socket_id(socket).is_some_and(|(_, identity)| identity.starts_with(&ports));
     });
     listed.is_ok() && is_seen
 }
 
 /// Passes the `inet_diag_msg` of each selected socket to `take`. `attributes` request further data.
 pub fn list(
-    selection: Selection,
+    selection: SocketSelection,
     attributes: &[u8],
     mut take: impl FnMut(&[u8]),
 ) -> Result<(), NetlinkError> {
@@ -207,11 +207,11 @@ pub fn list(
 
 /// Passes the `inet_diag_msg` of one connection to `take`, in any state.
 pub fn describe(
-    selection: Selection,
+    selection: SocketSelection,
     stream: &TcpStream,
     take: impl FnMut(&[u8]),
 ) -> io::Result<()> {
-    let (family, mut identity) = identify(stream.local_addr()?, stream.peer_addr()?);
+    let (family, mut identity) = encode_socket_id(stream.local_addr()?, stream.peer_addr()?);
     // The kernel finds a socket that is bound to an interface only by that interface. The option is the same for IPv6.
     if let Ok(Some(interface)) = SockRef::from(stream).device_index_v4() {
         identity[INTERFACE..COOKIE].copy_from_slice(&interface.get().to_ne_bytes());
@@ -222,13 +222,17 @@ pub fn describe(
 }
 
 /// Closes a TCP socket of any process, in any state.
-pub fn destroy(family: u8, identity: &Identity) -> Result<(), NetlinkError> {
+pub fn destroy(family: u8, identity: &SocketId) -> Result<(), NetlinkError> {
     let request = request(family, (TCP_LISTEN.0, 0, u32::MAX), identity);
     exchange(NETLINK_SOCK_DIAG, (SOCK_DESTROY, ACK), &request, |_| {})
 }
 
 /// Encodes a `struct inet_diag_req_v2`.
-fn request(family: u8, (protocol, extensions, states): Selection, identity: &Identity) -> Vec<u8> {
+fn request(
+    family: u8,
+    (protocol, extensions, states): SocketSelection,
+    identity: &SocketId,
+) -> Vec<u8> {
     let head = [family, protocol, extensions, 0];
     [&head[..], &states.to_ne_bytes(), identity].concat()
 }
@@ -239,7 +243,7 @@ pub fn attributes(message: &[u8]) -> Option<AttributeReader<'_>> {
 }
 
 /// Family and identity of the socket in an `inet_diag_msg`.
-pub fn identity(message: &[u8]) -> Option<(u8, Identity)> {
+pub fn read_socket_id(message: &[u8]) -> Option<(u8, SocketId)> {
     Some((*message.first()?, *message.get(IDENTITY..)?.first_chunk()?))
 }
 
@@ -257,7 +261,7 @@ fn listener(message: &[u8]) -> Option<(SocketAddr, u64)> {
 
 /// Reads a port and an IP address at these offsets in the identity of an `inet_diag_msg`.
 fn address(message: &[u8], port: usize, ip: usize) -> Option<SocketAddr> {
-    let (family, identity) = identity(message)?;
+    let (family, identity) = read_socket_id(message)?;
     let ip = read_ip(&identity[ip..ip + if family == IPV4 { 4 } else { 16 }])?;
     Some((ip, u16::from_be_bytes(*identity[port..].first_chunk()?)).into())
 }
@@ -327,7 +331,7 @@ mod tests {
             let port = listener.local_addr().unwrap().port();
             let at = |ip: &str| SocketAddr::new(ip.parse().unwrap(), port);
             let is_accepted = |ip| {
-                let left = unaccepted(Protocol::Tcp, [at(ip)].into());
+                let left = addresses_without_acceptor(Protocol::Tcp, [at(ip)].into());
                 left.unwrap().is_empty()
             };
             assert!(is_accepted(own));

@@ -30,12 +30,12 @@ pub const SOCKET_NAME: &str = "proxy.sock";
 pub const PORTS_MAX: usize = 256;
 /// Reason in [`Message::Refused`] for a port that `sidecar connect` was not asked to open. This is
 /// not an error.
-pub const UNWANTED: &str = "it is not asked for";
+pub const NOT_REQUESTED: &str = "it is not asked for";
 /// Capability token in a hello. Older proxies skip it as they would an invalid port.
 const CAN_CLOSE: &str = "can-close";
 /// Prefix of a token that names a partner (a service that shares a host name), in a hello and on a
 /// stand-in's command line.
-pub const PARTNER: &str = "partner=";
+pub const PARTNER_PREFIX: &str = "partner=";
 /// Maximum number of partners of a stand-in.
 pub const PARTNERS_MAX: usize = 8;
 /// Maximum length of a message: a hello with the longest name and all ports. Partners come last, and may be cut off.
@@ -80,13 +80,13 @@ pub fn parse_port(text: &str) -> Option<(Protocol, u16)> {
 }
 
 /// The inverse of [`parse_port`].
-pub fn port_text((protocol, number): (Protocol, u16)) -> String {
+pub fn format_port((protocol, number): (Protocol, u16)) -> String {
     format!("{number}/{}", protocol.as_str())
 }
 
 /// Parses a word such as `partner=shop/replica`.
 pub fn parse_partner(word: &str) -> Option<String> {
-    word.strip_prefix(PARTNER).map(str::to_owned)
+    word.strip_prefix(PARTNER_PREFIX).map(str::to_owned)
 }
 
 /// Makes a listening socket drop SYN packets, which clients then retransmit. Newer kernels require
@@ -94,7 +94,7 @@ pub fn parse_partner(word: &str) -> Option<String> {
 ///
 /// A connection whose handshake completes meanwhile inherits the filter, so the filter must drop
 /// nothing but SYNs.
-pub fn ignore_connects(listener: BorrowedFd<'_>) -> io::Result<()> {
+pub fn drop_syns(listener: BorrowedFd<'_>) -> io::Result<()> {
     // Operation codes from linux/bpf_common.h. The packet begins with its TCP header (RFC 9293, 3.1).
     const LOAD_BYTE: u16 = 0x30;
     const JUMP_IF_SET: u16 = 0x45;
@@ -110,8 +110,8 @@ pub fn ignore_connects(listener: BorrowedFd<'_>) -> io::Result<()> {
     ])
 }
 
-/// Undoes [`ignore_connects`], without any capability.
-pub fn answer_connects(listener: BorrowedFd<'_>) {
+/// Undoes [`drop_syns`], without any capability.
+pub fn accept_syns(listener: BorrowedFd<'_>) {
     // Fails only for a socket without a filter.
     let _ = SockRef::from(&listener).detach_filter();
 }
@@ -159,14 +159,14 @@ impl fmt::Display for Message {
                     write!(f, " {CAN_CLOSE}")?;
                 }
                 for port in ports {
-                    write!(f, " {}", port_text(*port))?;
+                    write!(f, " {}", format_port(*port))?;
                 }
                 partners
                     .iter()
-                    .try_for_each(|partner| write!(f, " {PARTNER}{partner}"))
+                    .try_for_each(|partner| write!(f, " {PARTNER_PREFIX}{partner}"))
             }
-            Self::Open(port) => write!(f, "open {}", port_text(*port)),
-            Self::Close(port) => write!(f, "close {}", port_text(*port)),
+            Self::Open(port) => write!(f, "open {}", format_port(*port)),
+            Self::Close(port) => write!(f, "close {}", format_port(*port)),
             Self::Socket => f.write_str("socket"),
             Self::Refused(reason) => write!(f, "refused {reason}"),
             Self::Routed => f.write_str("routed"),
@@ -263,7 +263,7 @@ mod tests {
     fn recorded_messages_of_version_1_are_read_and_written() {
         let recording = include_str!("../../tests/vectors/stand_in/1.txt");
         let lines = recording.lines().filter(|line| !line.starts_with('#'));
-        let released = sys::released::lines("stand-in");
+        let released = sys::release_fixtures::lines("stand-in");
         let lines = lines.chain(released.iter().map(String::as_str));
         let mut kinds = std::collections::HashSet::new();
         for text in lines.map(|line| &line[2..]) {

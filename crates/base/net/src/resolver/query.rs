@@ -45,7 +45,7 @@ pub(super) struct QueryError {
     /// Whether a server timed out, in which case another query would wait just as long.
     pub(super) is_timeout: bool,
     /// The local error, such as running out of file descriptors, that prevented a query.
-    pub(super) shortage: Option<io::Error>,
+    pub(super) local_error: Option<io::Error>,
 }
 
 /// Queries the servers in order for the records of one type. The first answer decides.
@@ -90,7 +90,7 @@ pub(super) async fn query(
                 },
                 Ok(Err(error)) => {
                     *failure = format!("{}: {error}", server.ip());
-                    shortage = Some(error).filter(descriptors::is_shortage).or(shortage);
+                    shortage = Some(error).filter(descriptors::is_exhaustion).or(shortage);
                 }
                 Err(_) => is_timeout = true,
             }
@@ -109,7 +109,7 @@ pub(super) async fn query(
     Err(QueryError {
         reason: format!("name server {}", reasons.collect::<Vec<_>>().join(", ")),
         is_timeout,
-        shortage,
+        local_error: shortage,
     })
 }
 

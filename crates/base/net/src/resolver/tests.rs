@@ -22,7 +22,7 @@ use crate::{
 
 /// The behaviour of a name server.
 #[derive(Debug, Clone)]
-enum Script {
+enum ServerBehaviour {
     Silent,
     Code(ResponseCode),
     /// Answers with these records, and with NXDOMAIN for other names.
@@ -43,15 +43,15 @@ fn v4(text: &str) -> RData {
 }
 
 /// A server with one address for `db.lab`.
-fn db_at(address: &str) -> Script {
-    Script::Zone(zone(&[("db.lab.", &[v4(address)])]))
+fn db_at(address: &str) -> ServerBehaviour {
+    ServerBehaviour::Zone(zone(&[("db.lab.", &[v4(address)])]))
 }
 
 fn name(text: &str) -> Name {
     Name::from_ascii(text).unwrap()
 }
 
-impl Script {
+impl ServerBehaviour {
     fn response(&self, query: &[u8], is_udp: bool) -> Option<Vec<u8>> {
         let query = Message::from_vec(query).unwrap();
         let mut response = Message::response(query.metadata.id, query.metadata.op_code);
@@ -93,7 +93,7 @@ impl Script {
 }
 
 /// Starts servers at 127.0.0.1, 127.0.0.2 and so on, and returns their common port.
-async fn serve(scripts: &[Script]) -> u16 {
+async fn serve(scripts: &[ServerBehaviour]) -> u16 {
     'port: loop {
         let port = {
             let free = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -134,11 +134,11 @@ async fn serve(scripts: &[Script]) -> u16 {
 }
 
 /// Starts servers, and returns a resolver with the directory of its files.
-async fn resolver(scripts: &[Script], resolv_conf: &str) -> (Resolver, tempfile::TempDir) {
+async fn resolver(scripts: &[ServerBehaviour], resolv_conf: &str) -> (Resolver, tempfile::TempDir) {
     let (folder, port) = (tempfile::tempdir().unwrap(), serve(scripts).await);
     let [settings, hosts] = ["resolv.conf", "hosts"].map(|name| folder.path().join(name));
     std::fs::write(&settings, resolv_conf).unwrap();
-    (Resolver::reading(settings, hosts, port), folder)
+    (Resolver::from_files(settings, hosts, port), folder)
 }
 
 async fn lookup(resolver: &Resolver, name: &str) -> String {
@@ -154,9 +154,9 @@ const TWO: &str = "nameserver 127.0.0.1\nnameserver 127.0.0.2\n";
 async fn next_server_is_queried_after_an_error_or_a_timeout() {
     let working = db_at("10.0.0.7");
     for first in [
-        Script::Code(ResponseCode::Refused),
-        Script::Code(ResponseCode::ServFail),
-        Script::Silent,
+        ServerBehaviour::Code(ResponseCode::Refused),
+        ServerBehaviour::Code(ResponseCode::ServFail),
+        ServerBehaviour::Silent,
     ] {
         let (resolver, _files) = resolver(&[first.clone(), working.clone()], TWO).await;
         assert_eq!(lookup(&resolver, "db.lab").await, "10.0.0.7", "{first:?}");
@@ -166,7 +166,7 @@ async fn next_server_is_queried_after_an_error_or_a_timeout() {
 #[tokio::test]
 async fn first_answer_is_final_including_a_missing_name() {
     let first = db_at("10.0.0.7");
-    let second = Script::Zone(zone(&[
+    let second = ServerBehaviour::Zone(zone(&[
         ("db.lab.", &[v4("10.0.0.8")]),
         ("other.lab.", &[v4("10.0.0.9")]),
     ]));
@@ -179,7 +179,7 @@ async fn first_answer_is_final_including_a_missing_name() {
 #[tokio::test]
 async fn tracked_name_keeps_its_address_while_only_the_other_family_is_answered() {
     let other = RData::AAAA(AAAA(Ipv6Addr::LOCALHOST));
-    let server = Script::FailsForV4(zone(&[("db.lab.", &[other])]));
+    let server = ServerBehaviour::FailsForV4(zone(&[("db.lab.", &[other])]));
     let (resolver, _files) = resolver(&[server], "nameserver 127.0.0.1\n").await;
     assert_eq!(lookup(&resolver, "db.lab").await, "::1");
 
@@ -193,9 +193,9 @@ async fn tracked_name_keeps_its_address_while_only_the_other_family_is_answered(
 
 #[tokio::test]
 async fn error_lists_each_server_with_its_answer() {
-    let refusing = Script::Code(ResponseCode::Refused);
+    let refusing = ServerBehaviour::Code(ResponseCode::Refused);
     let settings = format!("{TWO}options timeout:1\n");
-    let (resolver, _files) = resolver(&[refusing, Script::Silent], &settings).await;
+    let (resolver, _files) = resolver(&[refusing, ServerBehaviour::Silent], &settings).await;
     let expected = "name server 127.0.0.1: Query Refused, 127.0.0.2: no answer";
     assert_eq!(lookup(&resolver, "db.lab").await, expected);
 }
@@ -205,7 +205,7 @@ async fn cname_truncated_and_srv_answers_are_resolved() {
     let alias = RData::CNAME(CNAME(name("db-1.lab.")));
     let service = |priority, port, host| RData::SRV(SRV::new(priority, 1, port, name(host)));
     let services = [service(2, 7946, "b.lab."), service(1, 7950, "a.lab.")];
-    let server = Script::Large(zone(&[
+    let server = ServerBehaviour::Large(zone(&[
         ("db.lab.", &[alias, v4("10.0.0.7"), v4("10.0.0.8")]),
         ("b.lab.", &[RData::AAAA(AAAA("fd00::7".parse().unwrap()))]),
         ("a.lab.", &[v4("10.0.0.7")]),
@@ -249,7 +249,7 @@ async fn changed_resolv_conf_and_hosts_are_reloaded() {
 async fn localhost_and_addresses_resolve_without_files_and_servers() {
     let folder = tempfile::tempdir().unwrap();
     let missing = folder.path().join("missing");
-    let resolver = Resolver::reading(missing.clone(), missing, 1);
+    let resolver = Resolver::from_files(missing.clone(), missing, 1);
     let addresses = resolver.lookup("app.LOCALHOST").await.unwrap();
     assert!(addresses.contains(&Ipv4Addr::LOCALHOST.into()));
     for text in ["10.0.0.1", "[fd00::1]", "fd00::1"] {

@@ -13,7 +13,7 @@ use std::{
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Addresses, ResolveError, Resolver};
+use super::{ResolveError, ResolvedAddresses, Resolver};
 use crate::interfaces::source_towards;
 
 /// Maximum number of concurrent lookups, and of queued results.
@@ -37,7 +37,7 @@ struct TrackedName {
     /// The selected address: one of `listed`, or the one that was known before the first lookup.
     address: Option<IpAddr>,
     /// Result of the last successful lookup.
-    listed: Vec<IpAddr>,
+    resolved: Vec<IpAddr>,
     /// Reason why the latest lookup failed.
     error: Option<String>,
     _task: AbortOnDropHandle<()>,
@@ -46,7 +46,7 @@ struct TrackedName {
 #[derive(Debug)]
 struct Lookup {
     name: String,
-    result: Result<Addresses, ResolveError>,
+    result: Result<ResolvedAddresses, ResolveError>,
 }
 
 impl NameTracker {
@@ -85,7 +85,7 @@ impl NameTracker {
     pub fn insert(&mut self, name: &str, address: Option<IpAddr>) {
         let tracked = TrackedName {
             address,
-            listed: Vec::new(),
+            resolved: Vec::new(),
             error: None,
             _task: self.spawn_lookups(name.to_owned()),
         };
@@ -111,7 +111,7 @@ impl NameTracker {
     }
 
     /// Waits until every name has an address or an error, at most for `timeout`.
-    pub async fn settle(&mut self, timeout: Duration) {
+    pub async fn wait_for_first_results(&mut self, timeout: Duration) {
         let is_pending = |name: &TrackedName| name.address.is_none() && name.error.is_none();
         let first_results = async {
             while self.names.values().any(is_pending) {
@@ -134,14 +134,14 @@ impl NameTracker {
                 Ok(addresses)
                     if tracked
                         .address
-                        .is_some_and(|current| misses_family(&addresses, current)) =>
+                        .is_some_and(|current| family_query_failed(&addresses, current)) =>
                 {
                     let reason = "the name servers answer only for the other address family";
                     (tracked.address, Some(reason.to_owned()))
                 }
-                Ok(Addresses { listed, .. }) => {
-                    let selected = select(&listed, tracked.address, self.family, has_route);
-                    tracked.listed = listed;
+                Ok(ResolvedAddresses { ips: listed, .. }) => {
+                    let selected = select_address(&listed, tracked.address, self.family, has_route);
+                    tracked.resolved = listed;
                     (selected, None)
                 }
                 Err(error) => (tracked.address, Some(error.reason)),
@@ -160,8 +160,10 @@ impl NameTracker {
     }
 
     /// The result of the last successful lookup of a name.
-    pub fn listed(&self, name: &str) -> &[IpAddr] {
-        self.names.get(name).map_or(&[], |tracked| &tracked.listed)
+    pub fn resolved_addresses(&self, name: &str) -> &[IpAddr] {
+        self.names
+            .get(name)
+            .map_or(&[], |tracked| &tracked.resolved)
     }
 
     /// Returns the name's other addresses in the same family. They are in ascending order, starting
@@ -172,7 +174,7 @@ impl NameTracker {
         let Some((tracked, current)) = tracked.and_then(|name| Some((name, name.address?))) else {
             return Vec::new();
         };
-        let mut others = tracked.listed.clone();
+        let mut others = tracked.resolved.clone();
         others.retain(|other| *other != current && other.is_ipv4() == current.is_ipv4());
         others.sort_unstable_by_key(|other| (*other < current, *other));
         others
@@ -193,16 +195,16 @@ impl NameTracker {
 }
 
 /// Returns whether the query for the family of `address` has failed.
-fn misses_family(addresses: &Addresses, address: IpAddr) -> bool {
+fn family_query_failed(addresses: &ResolvedAddresses, address: IpAddr) -> bool {
     addresses.is_partial
         && addresses
-            .listed
+            .ips
             .iter()
             .all(|other| other.is_ipv4() != address.is_ipv4())
 }
 
 /// Selects one of the `listed` addresses, which are sorted by reachability.
-fn select(
+fn select_address(
     listed: &[IpAddr],
     current: Option<IpAddr>,
     family: Option<IpAddr>,
@@ -232,10 +234,10 @@ mod tests {
             (&[v6], Some(first), true, v6),
             (&[v6], Some(first), false, first),
         ] {
-            let selected = select(listed, current, Some(first), |_| has_route);
+            let selected = select_address(listed, current, Some(first), |_| has_route);
             assert_eq!(selected, Some(expected), "{listed:?} {current:?}");
         }
-        assert_eq!(select(&[v6, first], None, None, |_| true), Some(v6));
+        assert_eq!(select_address(&[v6, first], None, None, |_| true), Some(v6));
     }
 
     #[tokio::test]
@@ -245,7 +247,7 @@ mod tests {
         let [third, _, first, second] = listed;
         let mut tracker = NameTracker::new(Resolver::default(), Duration::from_secs(60));
         tracker.insert("not a name", Some(second));
-        tracker.names.get_mut("not a name").unwrap().listed = listed.into();
+        tracker.names.get_mut("not a name").unwrap().resolved = listed.into();
         for expected in [[third, first], [first, second], [second, third]] {
             assert_eq!(tracker.alternatives("not a name"), expected);
             tracker.switch("not a name", expected[0]);
@@ -263,7 +265,7 @@ mod tests {
         assert!(tracker.addresses().eq([("not a name".to_owned(), address)]));
 
         tracker.set_names(&BTreeSet::from(["10.0.0.7", "nor is this"]));
-        tracker.settle(minute).await;
+        tracker.wait_for_first_results(minute).await;
         assert!(tracker.addresses().eq([("10.0.0.7".to_owned(), address)]));
         assert!(tracker.errors().map(|(name, _)| name).eq(["nor is this"]));
     }

@@ -76,7 +76,7 @@ impl Draft {
     }
 
     /// Renames the draft to `target`. Until [`sync_directory_of`] has returned, a crash can bring back the old file.
-    pub fn put_in_place(mut self, target: &Path) -> io::Result<()> {
+    pub fn persist(mut self, target: &Path) -> io::Result<()> {
         fs::rename(&self.path, target)?;
         self.is_in_place = true;
         Ok(())
@@ -119,7 +119,7 @@ mod tests {
         drop(draft());
         assert_eq!(fs::read(&target).unwrap(), b"old");
         assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);
-        draft().put_in_place(&target).unwrap();
+        draft().persist(&target).unwrap();
         assert_eq!(fs::read(&target).unwrap(), b"new");
         assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);
     }

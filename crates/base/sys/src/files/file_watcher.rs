@@ -11,10 +11,10 @@ use tokio::{
     time::{Interval, MissedTickBehavior, interval},
 };
 
-use crate::files::file_stamp::FileStamp;
+use crate::files::file_fingerprint::FileFingerprint;
 
 /// Polling interval.
-pub const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Waits for changes of some files.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub struct FileWatcher {
     paths: Vec<PathBuf>,
     /// Metadata of the files as of the caller's last read; `None` makes the next poll report a
     /// change.
-    seen: Option<Vec<Option<FileStamp>>>,
+    seen: Option<Vec<Option<FileFingerprint>>>,
     ticks: Interval,
     reload_rx: Option<watch::Receiver<u64>>,
 }
@@ -30,7 +30,7 @@ pub struct FileWatcher {
 impl FileWatcher {
     /// A watcher of these files; the first poll counts as a change.
     pub fn new<P: AsRef<Path>>(paths: &[P]) -> Self {
-        let mut ticks = interval(LOOK_INTERVAL);
+        let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             paths: paths.iter().map(|path| path.as_ref().to_owned()).collect(),
@@ -71,7 +71,7 @@ impl FileWatcher {
             let mut stamps = Vec::with_capacity(self.paths.len());
             for path in &self.paths {
                 let metadata = tokio::fs::metadata(path).await;
-                stamps.push(metadata.ok().as_ref().map(FileStamp::from));
+                stamps.push(metadata.ok().as_ref().map(FileFingerprint::from));
             }
             if self.seen.as_ref() != Some(&stamps) {
                 self.seen = Some(stamps);

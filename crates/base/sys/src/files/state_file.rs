@@ -25,7 +25,7 @@ use std::{
     time::Duration,
 };
 
-use problem::{Problem, Reporter, shell_word};
+use problem::{Problem, Reporter, shell_quote};
 use serde::{
     Deserializer as _, Serialize,
     de::{DeserializeOwned, IgnoredAny, MapAccess, Visitor},
@@ -56,18 +56,18 @@ pub struct StateFile {
     /// Maximum number of bytes that are read.
     pub bytes_max: u64,
     /// How an outdated or corrupt copy of the file is treated.
-    pub kind: Kind,
+    pub kind: RetentionPolicy,
     /// Text for messages: what is lost if the agent starts without the file.
-    pub loss: &'static str,
+    pub loss_effect: &'static str,
 }
 
 /// How an outdated or corrupt copy of a state file is treated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum RetentionPolicy {
     /// An outdated copy is kept until it can be replaced.
     Plain,
     /// An outdated copy is worse than none, so it is deleted if it cannot be replaced.
-    Current,
+    MustBeFresh,
     /// Only its owner can read the file. It may be the only copy of a secret, so a damaged one is renamed.
     Secret,
 }
@@ -75,7 +75,7 @@ pub enum Kind {
 /// Error for a file written in a newer format than this agent supports.
 #[derive(Debug, thiserror::Error)]
 #[error("a later version of sidecar wrote it in format {found}, expected at most {known}")]
-struct LaterVersion {
+struct NewerFormatError {
     found: u64,
     known: u32,
 }
@@ -90,14 +90,14 @@ impl StateFile {
         directory: &Path,
         parse: impl FnOnce(&[u8]) -> io::Result<T>,
     ) -> io::Result<Option<T>> {
-        let Some(file) = if_present(File::open(directory.join(self.name)))? else {
+        let Some(file) = ignore_not_found(File::open(directory.join(self.name)))? else {
             return Ok(None);
         };
         let mut content = Zeroizing::new(Vec::new());
         file.take(self.bytes_max).read_to_end(&mut content)?;
         let (found, known) = (version_of(&content), self.version);
         if found > known.into() {
-            let later = LaterVersion { found, known };
+            let later = NewerFormatError { found, known };
             return Err(io::Error::new(ErrorKind::InvalidData, later));
         }
         parse(&content).map(Some)
@@ -125,7 +125,7 @@ impl StateFile {
     pub fn write(self, directory: &Path, content: &[u8], backup: Option<&str>) -> io::Result<()> {
         let path = directory.join(self.name);
         let beside = |suffix| directory.join(format!("{}.{suffix}", self.name));
-        let mode = if self.kind == Kind::Secret {
+        let mode = if self.kind == RetentionPolicy::Secret {
             0o600
         } else {
             DEFAULT_MODE
@@ -134,15 +134,15 @@ impl StateFile {
             let mut draft = Draft::create(beside("new"), mode)?;
             draft.write(content)?;
             if let Some(suffix) = backup {
-                if_present(fs::rename(&path, beside(suffix)))?;
+                ignore_not_found(fs::rename(&path, beside(suffix)))?;
             }
-            draft.put_in_place(&path)?;
+            draft.persist(&path)?;
             sync_directory_of(&path)
         };
         match replace() {
             // On a full disk, the space of the old file may be enough for the new one.
             Err(_)
-                if self.kind == Kind::Current
+                if self.kind == RetentionPolicy::MustBeFresh
                     && backup.is_none()
                     && fs::remove_file(&path).is_ok() =>
             {
@@ -186,11 +186,11 @@ fn version_of(content: &[u8]) -> u64 {
 
 /// Whether a file was copied from another host, as on a cloned machine. `writer` is the host name
 /// and address stored in the file. If only one of the two differs, it is still the same host.
-pub fn is_copied(writer: &(String, IpAddr), name: &str, ip: IpAddr) -> bool {
+pub fn is_from_other_host(writer: &(String, IpAddr), name: &str, ip: IpAddr) -> bool {
     writer.0 != name && writer.1 != ip
 }
 
-fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
@@ -268,16 +268,18 @@ impl StateDirectory {
         let shared = self.0.as_ref()?;
         let error = match file.read(&shared.path, parse) {
             // The previous agent probably could not write either, so its file is out of date.
-            Ok(_) if !shared.was_writable && file.kind == Kind::Current => return None,
+            Ok(_) if !shared.was_writable && file.kind == RetentionPolicy::MustBeFresh => {
+                return None;
+            }
             Ok(stored) => return stored,
             Err(error) => error,
         };
-        match error.downcast::<LaterVersion>() {
+        match error.downcast::<NewerFormatError>() {
             Ok(later) => shared.set_aside(file, &later),
             Err(error) => {
                 let path = shared.path.join(file.name);
-                warn!(file = %path.display(), %error, "cannot read the saved state: {}", file.loss);
-                if file.kind == Kind::Secret {
+                warn!(file = %path.display(), %error, "cannot read the saved state: {}", file.loss_effect);
+                if file.kind == RetentionPolicy::Secret {
                     self.back_up(file, "unreadable");
                 }
             }
@@ -290,8 +292,8 @@ impl StateDirectory {
         self.load(file, |content| {
             serde_json::from_slice(content).map_err(|error| match file.kind {
                 // The parser's message may quote a secret.
-                Kind::Secret => io::Error::new(ErrorKind::InvalidData, "it is damaged"),
-                Kind::Plain | Kind::Current => error.into(),
+                RetentionPolicy::Secret => io::Error::new(ErrorKind::InvalidData, "it is damaged"),
+                RetentionPolicy::Plain | RetentionPolicy::MustBeFresh => error.into(),
             })
         })
     }
@@ -336,11 +338,11 @@ impl StateDirectory {
     }
 
     /// Retries failed writes with backoff, for as long as the agent runs.
-    pub async fn retry(self) {
+    pub async fn retry_failed_writes(self) {
         let mut backoff = BACKOFF;
         while let Some(shared) = self.0.clone() {
             shared.failed.notified().await;
-            sleep_until(backoff.delay()).await;
+            sleep_until(backoff.next_deadline()).await;
             blocking(move || shared.flush(&mut lock(&shared.pending))).await;
         }
     }
@@ -348,7 +350,7 @@ impl StateDirectory {
 
 impl Shared {
     /// Renames a file written in a newer format, and reports that until the agent exits.
-    fn set_aside(&self, file: StateFile, later: &LaterVersion) {
+    fn set_aside(&self, file: StateFile, later: &NewerFormatError) {
         let path = self.path.join(file.name);
         let beside = |suffix: &str| self.path.join(format!("{}.{suffix}", file.name));
         let mut suffix = format!("version-{}", later.found);
@@ -368,7 +370,7 @@ impl Shared {
         let (path, kept) = (path.display(), kept.display());
         let problem = Problem::warning("state", format!("this agent has started without {path}"))
             .about(&path)
-            .because(format!("{later}; {}", file.loss))
+            .because(format!("{later}; {}", file.loss_effect))
             .fix(format!(
                 "to use it, stop the agent, rename {kept} to {path} and start the newer \
                  version; to continue without it, restart the agent"
@@ -398,9 +400,9 @@ impl Shared {
         let problem = failure.map(|error| {
             self.failed.notify_one();
             let losses = pending.contents.keys();
-            let losses = losses.map(|file| format!("; after a restart, {}", file.loss));
+            let losses = losses.map(|file| format!("; after a restart, {}", file.loss_effect));
             let cause = format!("{error}{}", losses.collect::<String>());
-            unwritable(&self.path, error.kind()).because(cause)
+            unwritable_problem(&self.path, error.kind()).because(cause)
         });
         pending.reporter.set(problem);
     }
@@ -414,11 +416,11 @@ fn probe(directory: &Path, content: &[u8]) -> io::Result<()> {
     written.and(removed)
 }
 
-fn unwritable(directory: &Path, kind: ErrorKind) -> Problem {
+fn unwritable_problem(directory: &Path, kind: ErrorKind) -> Problem {
     let path = directory.to_string_lossy();
     let what = format!("cannot write to SIDECAR_STATE_DIR {path}");
     let problem = Problem::warning("state", what).about(&path);
-    let (user, path) = (rustix::process::geteuid().as_raw(), shell_word(&path));
+    let (user, path) = (rustix::process::geteuid().as_raw(), shell_quote(&path));
     match kind {
         ErrorKind::NotFound | ErrorKind::PermissionDenied => problem
             .fix("create the directory, owned by the agent's user")
@@ -436,13 +438,13 @@ mod tests {
 
     use super::*;
 
-    fn file(kind: Kind) -> StateFile {
+    fn file(kind: RetentionPolicy) -> StateFile {
         StateFile {
             name: "file",
             version: 1,
             bytes_max: 100,
             kind,
-            loss: "it is lost",
+            loss_effect: "it is lost",
         }
     }
 
@@ -461,7 +463,10 @@ mod tests {
     fn saved_content_is_loaded_and_nothing_else_is_left() {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().join("state");
-        let (directory, secret) = (StateDirectory::open(&path, true), file(Kind::Secret));
+        let (directory, secret) = (
+            StateDirectory::open(&path, true),
+            file(RetentionPolicy::Secret),
+        );
         assert_eq!(directory.load(secret, text), None);
         assert!(directory.save(secret, "one".into()) && directory.save(secret, "two".into()));
         assert_eq!(directory.load(secret, text).unwrap(), "two");
@@ -472,7 +477,10 @@ mod tests {
 
     #[test]
     fn outdated_file_is_removed_if_it_cannot_be_replaced() {
-        for (kind, left) in [(Kind::Current, None), (Kind::Plain, Some("old"))] {
+        for (kind, left) in [
+            (RetentionPolicy::MustBeFresh, None),
+            (RetentionPolicy::Plain, Some("old")),
+        ] {
             let path = tempfile::tempdir().unwrap();
             let directory = StateDirectory::open(path.path(), true);
             assert!(directory.save(file(kind), "old".into()));
@@ -492,7 +500,7 @@ mod tests {
         assert_eq!(fs::read_dir(&path).unwrap().count(), 0);
         let obstacle = path.path().join("file.new");
         fs::create_dir(&obstacle).unwrap();
-        directory.save(file(Kind::Plain), "one".into());
+        directory.save(file(RetentionPolicy::Plain), "one".into());
         assert!(!directory.can_save());
         fs::remove_dir(obstacle).unwrap();
         assert!(directory.can_save());
@@ -503,7 +511,10 @@ mod tests {
     #[test]
     fn damaged_secret_is_kept_even_if_the_first_write_fails() {
         let path = tempfile::tempdir().unwrap();
-        let (directory, secret) = (StateDirectory::open(path.path(), true), file(Kind::Secret));
+        let (directory, secret) = (
+            StateDirectory::open(path.path(), true),
+            file(RetentionPolicy::Secret),
+        );
         let path = |name| path.path().join(name);
         fs::write(path("file"), b"\xff").unwrap();
         assert_eq!(directory.load(secret, text), None);
@@ -535,7 +546,10 @@ mod tests {
             port: u16,
         }
         let path = tempfile::tempdir().unwrap();
-        let (directory, plain) = (StateDirectory::open(path.path(), true), file(Kind::Plain));
+        let (directory, plain) = (
+            StateDirectory::open(path.path(), true),
+            file(RetentionPolicy::Plain),
+        );
         assert!(directory.save_json(plain, &Document { port: 80 }).await);
         let saved = directory.load(plain, text).unwrap();
         assert_eq!(saved, r#"{"version":1,"port":80}"#);
@@ -547,7 +561,11 @@ mod tests {
 
     #[test]
     fn files_of_a_later_version_are_kept_and_reported() {
-        for kind in [Kind::Plain, Kind::Current, Kind::Secret] {
+        for kind in [
+            RetentionPolicy::Plain,
+            RetentionPolicy::MustBeFresh,
+            RetentionPolicy::Secret,
+        ] {
             let path = tempfile::tempdir().unwrap();
             let downgrades = [
                 ("file.version-2", r#"{"version":2,"downgrade":1}"#),
@@ -574,7 +592,10 @@ mod tests {
     #[test]
     fn file_that_awaits_its_backup_is_not_removed_to_make_room() {
         let path = tempfile::tempdir().unwrap();
-        let (directory, current) = (StateDirectory::open(path.path(), true), file(Kind::Current));
+        let (directory, current) = (
+            StateDirectory::open(path.path(), true),
+            file(RetentionPolicy::MustBeFresh),
+        );
         assert!(directory.save(current, "old".into()));
         directory.back_up(current, "version-2");
         fs::create_dir(path.path().join("file.new")).unwrap();
@@ -593,8 +614,11 @@ mod tests {
     async fn failed_write_is_a_problem_until_a_retry_succeeds() {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().join("state");
-        let (directory, plain) = (StateDirectory::open(&path, true), file(Kind::Plain));
-        tokio::spawn(directory.clone().retry());
+        let (directory, plain) = (
+            StateDirectory::open(&path, true),
+            file(RetentionPolicy::Plain),
+        );
+        tokio::spawn(directory.clone().retry_failed_writes());
         fs::remove_dir(&path).unwrap();
         assert!(!directory.save(plain, "old".into()) && !directory.save(plain, "new".into()));
         // Time is paused: it advances only while no write runs.

@@ -3,11 +3,11 @@
 /// Returns the ID of this process's container; `None` outside a Docker or Podman container.
 pub fn own_id() -> Option<String> {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").ok()?;
-    id_in(&mounts).map(str::to_owned)
+    id_from_mountinfo(&mounts).map(str::to_owned)
 }
 
 /// Finds the ID in the text of `mountinfo`. It is in the path of the file that is mounted at `/etc/hostname`.
-pub fn id_in(mounts: &str) -> Option<&str> {
+pub fn id_from_mountinfo(mounts: &str) -> Option<&str> {
     let is_id = |part: &&str| part.len() == 64 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
     mounts.lines().find_map(|line| {
         let mut fields = line.split(' ').skip(3);

@@ -1,8 +1,8 @@
 //! This process and its environment. This file has its kernel settings: the file descriptor limit
 //! and the parent-death signal.
 
+pub mod cgroups;
 pub mod container;
-pub mod control_groups;
 pub mod descriptors;
 pub mod process_stats;
 pub mod signals;
@@ -31,7 +31,7 @@ pub fn raise_descriptor_limit() {
 }
 
 /// Returns a warning if the file descriptor limit is so low that clients may have to wait.
-pub fn few_descriptors() -> Option<Problem> {
+pub fn low_descriptor_limit_warning() -> Option<Problem> {
     let (limit, recommended) = (descriptors::limit(), descriptors::RECOMMENDED_MIN);
     (limit < recommended).then(|| {
         Problem::warning("limits", format!("only {limit} files may be open"))
@@ -46,14 +46,14 @@ pub fn few_descriptors() -> Option<Problem> {
 /// threads cannot query it.
 static WITH_PARENT: AtomicBool = AtomicBool::new(false);
 
-/// Returns whether [`end_with_parent`] was called. Child processes then get the same setting.
+/// Returns whether [`exit_with_parent`] was called. Child processes then get the same setting.
 #[cfg(target_os = "linux")]
-pub fn ends_with_parent() -> bool {
+pub fn exits_with_parent() -> bool {
     WITH_PARENT.load(Ordering::Relaxed)
 }
 
 /// Asks the kernel to send SIGTERM to this process when its parent exits.
-pub fn end_with_parent() {
+pub fn exit_with_parent() {
     WITH_PARENT.store(true, Ordering::Relaxed);
     #[cfg(target_os = "linux")]
     {

@@ -17,7 +17,7 @@ pub struct Memory {
 }
 
 /// CPU time of all threads so far.
-pub fn processor_time() -> Duration {
+pub fn cpu_time() -> Duration {
     let used = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     Duration::try_from(used).unwrap_or_default()
 }
@@ -45,7 +45,7 @@ pub fn peak_memory_mib() -> Option<f64> {
 }
 
 /// Number of open file descriptors.
-pub fn descriptors() -> Option<u64> {
+pub fn open_descriptor_count() -> Option<u64> {
     let entries = std::fs::read_dir("/proc/self/fd").ok()?;
     // Subtract the descriptor that is used to read this directory.
     u64::try_from(entries.count().saturating_sub(1)).ok()
@@ -68,9 +68,9 @@ mod tests {
         );
         assert!(after.resident >= after.anonymous);
         // The three standard streams and the file.
-        assert!(descriptors().unwrap() >= 4);
+        assert!(open_descriptor_count().unwrap() >= 4);
         assert!(peak_memory_mib().unwrap() >= 32.0);
         drop((file, taken));
-        assert!(processor_time() > Duration::ZERO);
+        assert!(cpu_time() > Duration::ZERO);
     }
 }

@@ -14,7 +14,7 @@ use tracing::info;
 
 /// The kind of shutdown that a signal requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stop {
+pub enum StopMode {
     /// The host leaves the cluster, and its services are removed: SIGTERM, SIGINT.
     Leave,
     /// The agent will be back in a moment, and its services stay in all routes meanwhile: SIGUSR1.
@@ -55,12 +55,12 @@ impl Signals {
 
     /// Waits for the next signal to stop. Each SIGHUP before it increments `reloads_tx`, which makes the agent reread its
     /// files. SIGUSR2 cancels `withdrawal`.
-    pub async fn stop(&mut self) -> Stop {
+    pub async fn wait_for_stop(&mut self) -> StopMode {
         loop {
             let (name, stop) = tokio::select! {
-                _ = self.terminate.recv() => ("SIGTERM", Stop::Leave),
-                _ = self.interrupt.recv() => ("SIGINT", Stop::Leave),
-                _ = self.restart.recv() => ("SIGUSR1", Stop::Restart),
+                _ = self.terminate.recv() => ("SIGTERM", StopMode::Leave),
+                _ = self.interrupt.recv() => ("SIGINT", StopMode::Leave),
+                _ = self.restart.recv() => ("SIGUSR1", StopMode::Restart),
                 _ = self.withdraw.recv() => {
                     info!("got SIGUSR2: this host shuts down");
                     self.withdrawal.cancel();

@@ -6,18 +6,18 @@
 
 use std::fmt;
 
-use problem::printable::is_format;
+use problem::printable::is_format_char;
 
 /// An invisible character in a text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Invisible {
+pub struct InvisibleChar {
     /// Its position in characters, from 1.
     pub position: usize,
     /// The character.
     pub char: char,
 }
 
-impl fmt::Display for Invisible {
+impl fmt::Display for InvisibleChar {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (position, code) = (self.position, u32::from(self.char));
         write!(f, "character {position} is invisible (U+{code:04X})")
@@ -26,7 +26,7 @@ impl fmt::Display for Invisible {
 
 /// Whether a character is a format character, or a blank outside ASCII, such as a non-breaking space.
 pub fn is_invisible(char: char) -> bool {
-    is_format(char) || (!char.is_ascii() && char.is_whitespace())
+    is_format_char(char) || (!char.is_ascii() && char.is_whitespace())
 }
 
 /// Removes blanks and invisible characters at both edges.
@@ -35,10 +35,10 @@ pub fn trim(text: &str) -> &str {
 }
 
 /// Returns the first invisible character.
-pub fn find(text: &str) -> Option<Invisible> {
+pub fn find(text: &str) -> Option<InvisibleChar> {
     let mut chars = (1..).zip(text.chars());
     let (position, char) = chars.find(|(_, char)| is_invisible(*char))?;
-    Some(Invisible { position, char })
+    Some(InvisibleChar { position, char })
 }
 
 /// Rejects invisible characters in a configuration file, except in comments (a `#` at the start of
@@ -46,7 +46,7 @@ pub fn find(text: &str) -> Option<Invisible> {
 ///
 /// # Errors
 /// Returns the first invisible character and its line number, counted from 1.
-pub fn check_lines(text: &str) -> Result<(), (usize, Invisible)> {
+pub fn check_lines(text: &str) -> Result<(), (usize, InvisibleChar)> {
     for (number, line) in (1..).zip(text.lines()) {
         let Some(invisible) = find(line) else {
             continue;

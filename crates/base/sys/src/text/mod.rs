@@ -9,27 +9,27 @@ use std::{fmt::Display, time::Duration};
 use jiff::Timestamp;
 
 /// Formats a count with its noun, whose plural ends in `s`: `1 host`, `2 hosts`.
-pub fn counted(count: impl Display, noun: &str) -> String {
+pub fn pluralize(count: impl Display, noun: &str) -> String {
     let count = count.to_string();
     let ending = if count == "1" { "" } else { "s" };
     format!("{count} {noun}{ending}")
 }
 
 /// Lists the first eight items and the number of the others: `a, b, … and 3 more`.
-pub fn some_of(items: impl IntoIterator<Item: Display>) -> String {
-    at_most(items, 8)
+pub fn format_list(items: impl IntoIterator<Item: Display>) -> String {
+    format_list_up_to(items, 8)
 }
 
-/// Like [`some_of`], with another limit.
-pub fn at_most(items: impl IntoIterator<Item: Display>, named_max: usize) -> String {
+/// Like [`format_list`], with another limit.
+pub fn format_list_up_to(items: impl IntoIterator<Item: Display>, named_max: usize) -> String {
     let (named, others) = split_off_excess(items, named_max);
     let parts = [named.join(", ")].into_iter().chain(others);
     Vec::from_iter(parts).join(" ")
 }
 
-/// Like [`at_most`], but returns a list whose last item is "and N more". For items that are
+/// Like [`format_list_up_to`], but returns a list whose last item is "and N more". For items that are
 /// sentences.
-pub fn abridged(items: impl IntoIterator<Item: Display>, named_max: usize) -> Vec<String> {
+pub fn truncate_list(items: impl IntoIterator<Item: Display>, named_max: usize) -> Vec<String> {
     let (mut named, others) = split_off_excess(items, named_max);
     named.extend(others);
     named
@@ -47,7 +47,7 @@ fn split_off_excess(
 }
 
 /// Formats a timestamp with milliseconds, in UTC; returns other text unchanged.
-pub fn to_millis(time: impl Display) -> String {
+pub fn format_timestamp_millis(time: impl Display) -> String {
     let text = time.to_string();
     match text.parse::<Timestamp>() {
         Ok(time) => format!("{time:.3}"),
@@ -55,8 +55,8 @@ pub fn to_millis(time: impl Display) -> String {
     }
 }
 
-/// Truncates a duration to whole milliseconds, the precision of [`to_millis`].
-pub fn cut_to_millis(duration: Duration) -> Duration {
+/// Truncates a duration to whole milliseconds, the precision of [`format_timestamp_millis`].
+pub fn truncate_to_millis(duration: Duration) -> Duration {
     Duration::new(duration.as_secs(), duration.subsec_millis() * 1_000_000)
 }
 
@@ -66,15 +66,15 @@ mod tests {
 
     #[test]
     fn long_lists_end_with_the_number_of_other_items() {
-        let lists = [0, 2, 3].map(|length| at_most(0..length, 2));
+        let lists = [0, 2, 3].map(|length| format_list_up_to(0..length, 2));
         assert_eq!(lists, ["", "0, 1", "0, 1 and 1 more"]);
-        assert_eq!(abridged(0..2, 2), ["0", "1"]);
-        assert_eq!(abridged(0..5, 2), ["0", "1", "and 3 more"]);
+        assert_eq!(truncate_list(0..2, 2), ["0", "1"]);
+        assert_eq!(truncate_list(0..5, 2), ["0", "1", "and 3 more"]);
     }
 
     #[test]
     fn only_a_count_of_one_is_singular() {
-        let texts = [0, 1, 2, 11].map(|count| counted(count, "warning"));
+        let texts = [0, 1, 2, 11].map(|count| pluralize(count, "warning"));
         assert_eq!(
             texts,
             ["0 warnings", "1 warning", "2 warnings", "11 warnings"]
@@ -84,15 +84,15 @@ mod tests {
     #[test]
     fn timestamps_are_cut_to_milliseconds() {
         assert_eq!(
-            to_millis("2026-02-03T12:00:00.123456789Z"),
+            format_timestamp_millis("2026-02-03T12:00:00.123456789Z"),
             "2026-02-03T12:00:00.123Z"
         );
-        assert_eq!(to_millis("soon"), "soon");
+        assert_eq!(format_timestamp_millis("soon"), "soon");
     }
 
     #[test]
     fn durations_are_cut_to_milliseconds() {
         let measured = Duration::new(2, 987_654_321);
-        assert_eq!(format!("{:?}", cut_to_millis(measured)), "2.987s");
+        assert_eq!(format!("{:?}", truncate_to_millis(measured)), "2.987s");
     }
 }

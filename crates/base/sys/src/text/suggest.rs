@@ -25,7 +25,7 @@ impl<'a> Vocabulary<'a> {
         if word.chars().count() > CHARS_MAX {
             return None;
         }
-        let word = plain(word);
+        let word = normalize(word);
         let candidates = self.0.iter().filter(|(right, _)| is_typo(&word, right));
         candidates
             .min_by_key(|(right, _)| distance(&word, right))
@@ -35,15 +35,20 @@ impl<'a> Vocabulary<'a> {
 
 impl<'a> FromIterator<&'a str> for Vocabulary<'a> {
     fn from_iter<T: IntoIterator<Item = &'a str>>(words: T) -> Self {
-        Self(words.into_iter().map(|word| (plain(word), word)).collect())
+        Self(
+            words
+                .into_iter()
+                .map(|word| (normalize(word), word))
+                .collect(),
+        )
     }
 }
 
 /// Returns the name most similar to `word`, however much it differs. The first one wins a tie.
 pub fn nearest<'a>(word: &str, names: &'a [String]) -> Option<&'a str> {
-    let word = plain(&String::from_iter(word.chars().take(CHARS_MAX)));
+    let word = normalize(&String::from_iter(word.chars().take(CHARS_MAX)));
     let names = names.iter().map(String::as_str);
-    names.min_by_key(|name| distance(&word, &plain(name)))
+    names.min_by_key(|name| distance(&word, &normalize(name)))
 }
 
 /// Returns known names similar to an unknown one: up to a third of the letters may differ. Case, the order of the parts
@@ -86,7 +91,7 @@ fn sorted_parts(name: &str) -> Vec<&str> {
 }
 
 /// Normalises a word: removes separators and converts it to lower case.
-pub fn plain(word: &str) -> String {
+pub fn normalize(word: &str) -> String {
     let separators = ['_', '-', '.', ' '];
     let kept = word.chars().filter(|char| !separators.contains(char));
     kept.flat_map(char::to_lowercase).collect()

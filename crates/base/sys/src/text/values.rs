@@ -34,14 +34,14 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
             "h" => 3_600_000_000_000,
             _ => return None,
         };
-        total = total.checked_add(scaled(number, unit_nanos)?)?;
+        total = total.checked_add(scale_to_duration(number, unit_nanos)?)?;
         rest = tail;
     }
     Some(total)
 }
 
 /// Returns `number`, with an optional fraction, times `unit_nanos` nanoseconds.
-fn scaled(number: &str, unit_nanos: u64) -> Option<Duration> {
+fn scale_to_duration(number: &str, unit_nanos: u64) -> Option<Duration> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if whole.is_empty() && fraction.is_empty() {
         return None;
@@ -85,7 +85,7 @@ pub fn parse_list(text: &str) -> Vec<String> {
 }
 
 /// Formats a duration as Go does: `20s`, `1m30s`, `200ms`.
-pub fn print_duration(duration: Duration) -> String {
+pub fn format_duration(duration: Duration) -> String {
     gotemplate::Duration::saturating(duration.as_nanos().cast_signed()).to_string()
 }
 
@@ -117,9 +117,9 @@ mod tests {
             let expected = expected.map(Duration::from_millis);
             assert_eq!(parse_duration(text), expected, "{text}");
         }
-        assert_eq!(print_duration(Duration::from_millis(90_500)), "1m30.5s");
-        assert_eq!(print_duration(Duration::from_millis(200)), "200ms");
-        assert_eq!(print_duration(Duration::from_secs(20)), "20s");
+        assert_eq!(format_duration(Duration::from_millis(90_500)), "1m30.5s");
+        assert_eq!(format_duration(Duration::from_millis(200)), "200ms");
+        assert_eq!(format_duration(Duration::from_secs(20)), "20s");
     }
 
     #[test]
@@ -136,7 +136,7 @@ mod tests {
         #[test]
         fn printed_durations_round_trip(millis in 0..10_000_000_u64) {
             let duration = Duration::from_millis(millis);
-            prop_assert_eq!(parse_duration(&print_duration(duration)), Some(duration));
+            prop_assert_eq!(parse_duration(&format_duration(duration)), Some(duration));
         }
 
         #[test]

@@ -83,13 +83,13 @@ proptest! {
 
     #[test]
     fn corrupted_queries_get_valid_responses(bytes in corrupted(), rotation: usize) {
-        thread_local!(static ZONE: Zone = lab());
+        thread_local!(static ZONE: Zone = sample_zone());
         ZONE.with(|zone| check(zone, &bytes, rotation))?;
     }
 
     #[test]
     fn random_bytes_get_a_valid_response_or_none(bytes in prop::collection::vec(any::<u8>(), 0..600), rotation: usize) {
-        thread_local!(static ZONE: Zone = lab());
+        thread_local!(static ZONE: Zone = sample_zone());
         ZONE.with(|zone| check(zone, &bytes, rotation))?;
     }
 

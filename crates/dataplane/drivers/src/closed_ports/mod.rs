@@ -9,7 +9,7 @@
 //! Detection needs `CAP_NET_RAW` and covers up to 256 ports. It does not work for redirected ports,
 //! or if the bind address is the host's own address.
 
-mod requests;
+mod syn_socket;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,21 +24,21 @@ use futures_util::future::{BoxFuture, OptionFuture};
 use routes::{Intake, PortKey, View};
 use tokio::time::{Instant, sleep_until};
 
-use self::requests::{PORTS_MAX, Requests};
+use self::syn_socket::{PORTS_MAX, SynSocket};
 use proxy::{
     builtin::ListenState,
-    calls::{Calls, Reading, Readout, Source, Unit, Unseen},
+    calls::{CallSample, Calls, ReadingContext, Source, UndetectableErrors, Unit},
     plane::{Counters, Planes},
 };
 use sys::lock;
 
-/// Minimum delay between two scans of the catalog. The delay is also at least `PAUSE_FACTOR` times
+/// Minimum delay between two scans of the catalog. The delay is also at least `SCAN_DELAY_FACTOR` times
 /// the last scan's duration, so scans take at most 2% of the time.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_FACTOR: u32 = 50;
+const SCAN_DELAY_MIN: Duration = Duration::from_millis(10);
+const SCAN_DELAY_FACTOR: u32 = 50;
 /// Maximum number of per-client entries between two readings. Further clients are attributed to
 /// this host.
-const REFUSALS_MAX: usize = 4096;
+const CLIENT_ENTRIES_MAX: usize = 4096;
 /// SYNs from one address within this time are attributed to the same container.
 const SAME_CLIENT_WITHIN: Duration = Duration::from_millis(100);
 
@@ -71,7 +71,7 @@ pub async fn run(mut planes: Planes, bind: IpAddr) {
     planes
         .reports
         .register("closed-ports", Some(closed.clone()));
-    let (mut requests, mut selected) = (None::<Requests>, Vec::new());
+    let (mut requests, mut selected) = (None::<SynSocket>, Vec::new());
     let mut pause_end = Instant::now();
     planes.views_rx.mark_changed();
     loop {
@@ -85,7 +85,7 @@ pub async fn run(mut planes: Planes, bind: IpAddr) {
                 Ok(()) => None,
                 Err(_) => return,
             },
-            Some(request) = OptionFuture::from(requests.as_ref().map(Requests::next)) => Some(request),
+            Some(request) = OptionFuture::from(requests.as_ref().map(SynSocket::next)) => Some(request),
         };
         match request {
             Some(Ok((client, port))) => {
@@ -108,14 +108,14 @@ pub async fn run(mut planes: Planes, bind: IpAddr) {
             _ if numbers.is_empty() => None,
             Some(requests) if numbers == selected => Some(requests),
             Some(requests) => requests.select(bind, &numbers).ok().map(|()| requests),
-            None => Requests::open(bind, &numbers).ok(),
+            None => SynSocket::open(bind, &numbers).ok(),
         };
         selected = numbers;
         for port in ports.values_mut() {
             port.is_observed &= requests.is_some();
         }
         lock(&closed.0).replace_ports(ports);
-        pause_end = Instant::now() + PAUSE_MIN.max(began.elapsed() * PAUSE_FACTOR);
+        pause_end = Instant::now() + SCAN_DELAY_MIN.max(began.elapsed() * SCAN_DELAY_FACTOR);
     }
 }
 
@@ -136,7 +136,7 @@ fn closed_ports(view: &View, bind: IpAddr) -> BTreeMap<PortKey, ClosedPort> {
             let (Some(protocol), number @ 1..) = (port.protocol(), port.service_port) else {
                 continue;
             };
-            let has_route = view.routes.of_protocol(protocol).contains_key(&number);
+            let has_route = view.routes.for_protocol(protocol).contains_key(&number);
             if has_route || view.host.agent_ports.contains(&number) {
                 continue;
             }
@@ -195,7 +195,7 @@ impl Counts {
         let Some(port) = port.filter(|port| port.since_routes <= served_routes) else {
             return;
         };
-        let client = client.filter(|_| self.entries < REFUSALS_MAX);
+        let client = client.filter(|_| self.entries < CLIENT_ENTRIES_MAX);
         let entries = self
             .refusals
             .entry((port.service.clone(), client))
@@ -222,9 +222,12 @@ impl Counts {
 
 impl Counters for ClosedPorts {
     /// Returns an entry for each service with a closed port, even if it had no calls.
-    fn take_calls<'a>(&'a self, _: Reading<'a>) -> BoxFuture<'a, Result<Readout, String>> {
+    fn take_calls<'a>(
+        &'a self,
+        _: ReadingContext<'a>,
+    ) -> BoxFuture<'a, Result<CallSample, String>> {
         let counts = &mut *lock(&self.0);
-        let mut readout = Readout::default();
+        let mut readout = CallSample::default();
         counts.entries = 0;
         readout
             .calls
@@ -239,9 +242,9 @@ impl Counters for ClosedPorts {
                     service: service.clone(),
                     unit,
                     unseen: if is_observed {
-                        Unseen::NONE
+                        UndetectableErrors::NONE
                     } else {
-                        Unseen::REFUSALS
+                        UndetectableErrors::REFUSALS
                     },
                     ..Calls::default()
                 }),

@@ -28,7 +28,7 @@ pub struct Bootstrap {
 
 impl Bootstrap {
     /// Returns the file as JSON. Envoy reads it if the file name ends with `.json` or `.yaml`.
-    pub fn document(&self) -> Value {
+    pub fn to_json(&self) -> Value {
         let api_type = if self.sotw { "GRPC" } else { "DELTA_GRPC" };
         let ads = json!({ "ads": {}, "resource_api_version": "V3" });
         let address = |at: SocketAddr| json!({ "socket_address": { "address": at.ip().to_string(), "port_value": at.port() } });

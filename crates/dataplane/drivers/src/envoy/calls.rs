@@ -16,13 +16,13 @@ use super::{
     names::{is_grpc, route_of_cluster},
     outcomes::Outcomes,
 };
-use proxy::calls::{Calls, Increase, Readout, Unit, Unseen};
+use proxy::calls::{CallSample, Calls, CounterDeltas, UndetectableErrors, Unit};
 
 /// Selects the statistics of the agent's clusters that [`Stats::take_calls`] reads.
 const FILTER: &str = r"^cluster\..*_\d+(_grpc)?\.upstream_(rq_(completed|total|pending_failure_eject|2xx|5xx|active|time)|cx_(total|connect_fail|protocol_error|none_healthy|overflow|active))$";
 
 /// Counter values at the last reading, keyed by name and, for histogram buckets, by latency.
-pub(super) type LastStats = Increase<(String, Option<Duration>)>;
+pub(super) type LastStats = CounterDeltas<(String, Option<Duration>)>;
 
 /// Response of `/stats?format=json`.
 #[derive(Debug, Deserialize)]
@@ -62,7 +62,7 @@ struct Bucket {
 
 /// Returns the admin URL path that requests the statistics. Envoy before 1.27 rejects a request
 /// with `with_buckets`.
-pub(super) fn path(with_buckets: bool) -> String {
+pub(super) fn stats_path(with_buckets: bool) -> String {
     let buckets = if with_buckets {
         "&histogram_buckets=detailed"
     } else {
@@ -81,12 +81,14 @@ impl Stats {
         last: &mut LastStats,
         outcomes: Option<Outcomes>,
         routes: &Routes,
-    ) -> Readout {
+    ) -> CallSample {
         let (mut gauges, mut counters) = (Vec::new(), BTreeMap::new());
         for stat in self.stats {
             for Histogram { name, totals } in stat.histograms.details {
                 for bucket in totals {
-                    *counters.entry((name.clone(), bucket.middle())).or_default() += bucket.count;
+                    *counters
+                        .entry((name.clone(), bucket.midpoint()))
+                        .or_default() += bucket.count;
                 }
             }
             if !stat.name.ends_with("_active") {
@@ -127,8 +129,8 @@ impl Stats {
         let Outcomes { by_port, instances } = outcomes.unwrap_or_default();
         for (port, outcome) in by_port {
             let [plain, grpc] = clusters.entry(port).or_default();
-            plain.total += outcome.given_up;
-            plain.errors += outcome.given_up;
+            plain.total += outcome.abandoned;
+            plain.errors += outcome.abandoned;
             // Take the maximum, not the sum: cluster and endpoint counters both include failed
             // connects, but only the cluster counts requests that reach no endpoint.
             grpc.errors = grpc.errors.max(outcome.grpc_errors);
@@ -139,7 +141,10 @@ impl Stats {
                 continue;
             };
             let unit = unit_of(route);
-            let both = [(plain, Unseen::NONE), (grpc, Unseen::ENVOY_GRPC_ABORTS)];
+            let both = [
+                (plain, UndetectableErrors::NONE),
+                (grpc, UndetectableErrors::ENVOY_GRPC_ABORTS),
+            ];
             let used = both
                 .into_iter()
                 .filter(|(counts, _)| *counts != Calls::default());
@@ -147,14 +152,14 @@ impl Stats {
                 service: route.service.clone(),
                 unit,
                 unseen: match unit {
-                    Unit::Connections => Unseen::ENVOY_CONTENT,
+                    Unit::Connections => UndetectableErrors::ENVOY_CONTENT,
                     Unit::Requests if has_outcomes => unseen,
-                    Unit::Requests => Unseen::ENVOY_ENDPOINTS,
+                    Unit::Requests => UndetectableErrors::ENVOY_ENDPOINTS,
                 },
                 ..counts
             }));
         }
-        Readout { calls, instances }
+        CallSample { calls, instances }
     }
 }
 
@@ -175,12 +180,12 @@ fn limit_protocol_errors(counters: &mut BTreeMap<(String, Option<Duration>), u64
 /// hangs would seem to have no callers.
 fn include_cancelled_grpc(counters: &mut BTreeMap<(String, Option<Duration>), u64>) {
     // Counters that add up to all started calls: sent, no healthy endpoint, and connect failed.
-    const BEGUN: [&str; 3] = ["rq_total", "cx_none_healthy", "rq_pending_failure_eject"];
+    const STARTED_COUNTERS: [&str; 3] = ["rq_total", "cx_none_healthy", "rq_pending_failure_eject"];
     let mut begun = BTreeMap::<_, u64>::new();
     for ((name, _), count) in &*counters {
         if let Some((cluster, stat)) = split_name(name)
             && is_grpc(cluster)
-            && BEGUN.contains(&stat)
+            && STARTED_COUNTERS.contains(&stat)
         {
             let key = (format!("cluster.{cluster}.upstream_rq_completed"), None);
             *begun.entry(key).or_default() += count;
@@ -201,7 +206,7 @@ fn unit_of(route: &Route) -> Unit {
 
 impl Bucket {
     /// Returns the bucket's midpoint. Envoy rounds times down, so a bucket is at least 1 ms wide.
-    fn middle(&self) -> Option<Duration> {
+    fn midpoint(&self) -> Option<Duration> {
         let millis = self.lower_bound + self.width.max(1.0) / 2.0;
         Duration::try_from_secs_f64(millis / 1e3).ok()
     }

@@ -13,17 +13,17 @@ use routes::{self, Endpoint};
 
 /// Draining instances of the newest snapshot.
 #[derive(Debug, Default)]
-pub(super) struct Draining {
+pub(super) struct DrainingEndpoints {
     seen: Option<Arc<Snapshot>>,
     by_key: BTreeMap<ServiceKey, BTreeSet<Endpoint>>,
 }
 
 static NONE: BTreeSet<Endpoint> = BTreeSet::new();
 
-impl Draining {
+impl DrainingEndpoints {
     /// Applies a newer snapshot. Returns the services and ports with a changed set of draining
     /// instances.
-    pub(super) fn follow(&mut self, snapshot: &Arc<Snapshot>) -> BTreeSet<ServiceKey> {
+    pub(super) fn update(&mut self, snapshot: &Arc<Snapshot>) -> BTreeSet<ServiceKey> {
         let older = self.seen.replace(snapshot.clone());
         let older = older.unwrap_or_else(|| Arc::new(Snapshot::empty("", "")));
         let mut touched = BTreeSet::new();
@@ -53,7 +53,7 @@ impl Draining {
     }
 
     /// Returns the draining endpoints of a service at a port.
-    pub(super) fn of(&self, key: &ServiceKey) -> &BTreeSet<Endpoint> {
+    pub(super) fn get(&self, key: &ServiceKey) -> &BTreeSet<Endpoint> {
         self.by_key.get(key).unwrap_or(&NONE)
     }
 
@@ -68,7 +68,7 @@ impl Draining {
 }
 
 fn endpoints(service: &Arc<Service>) -> Vec<(ServiceKey, Endpoint)> {
-    let addresses = routes::addresses_of(service).into_iter();
+    let addresses = routes::public_tcp_addresses(service).into_iter();
     addresses
         .map(|(port, address)| {
             let endpoint = Endpoint {

@@ -91,9 +91,9 @@ fn keepalive() -> UpstreamConnectionOptions {
     let (idle, interval, probes) = KEEPALIVE_SECS;
     UpstreamConnectionOptions {
         tcp_keepalive: Some(TcpKeepalive {
-            keepalive_probes: number(Some(probes)),
-            keepalive_time: number(Some(idle)),
-            keepalive_interval: number(Some(interval)),
+            keepalive_probes: uint32_value(Some(probes)),
+            keepalive_time: uint32_value(Some(idle)),
+            keepalive_interval: uint32_value(Some(interval)),
         }),
     }
 }
@@ -114,7 +114,7 @@ fn user_timeout() -> BindConfig {
 fn http_options(is_grpc: bool, max_requests: Option<u32>) -> HttpProtocolOptions {
     HttpProtocolOptions {
         common_http_protocol_options: max_requests.map(|_| CommonHttpOptions {
-            max_requests_per_connection: number(max_requests),
+            max_requests_per_connection: uint32_value(max_requests),
         }),
         explicit_http_config: Some(ExplicitHttpConfig {
             http_protocol_options: (!is_grpc).then_some(Empty {}),
@@ -131,7 +131,7 @@ fn circuit_breakers(service_settings: &ServiceSettings) -> Option<CircuitBreaker
         service_settings.max_retries,
     ];
     limits.iter().any(Option::is_some).then(|| {
-        let [connections, pending, requests, retries] = limits.map(number);
+        let [connections, pending, requests, retries] = limits.map(uint32_value);
         CircuitBreakers {
             thresholds: vec![Thresholds {
                 max_connections: connections,
@@ -146,15 +146,15 @@ fn circuit_breakers(service_settings: &ServiceSettings) -> Option<CircuitBreaker
 fn outlier_detection(service_settings: &ServiceSettings) -> Option<OutlierDetection> {
     let wanted = service_settings.outlier_detection.as_ref()?;
     Some(OutlierDetection {
-        consecutive_5xx: number(wanted.consecutive_5xx),
-        consecutive_gateway_failure: number(wanted.consecutive_gateway_failure),
+        consecutive_5xx: uint32_value(wanted.consecutive_5xx),
+        consecutive_gateway_failure: uint32_value(wanted.consecutive_gateway_failure),
         // Enforce the ejection, since by default Envoy only counts gateway failures.
-        enforcing_consecutive_gateway_failure: number(
+        enforcing_consecutive_gateway_failure: uint32_value(
             wanted.consecutive_gateway_failure.and(Some(100)),
         ),
         interval: wanted.interval.map(duration),
         base_ejection_time: wanted.base_ejection_time.map(duration),
-        max_ejection_percent: number(wanted.max_ejection_percent),
+        max_ejection_percent: uint32_value(wanted.max_ejection_percent),
     })
 }
 
@@ -163,7 +163,7 @@ fn outlier_detection(service_settings: &ServiceSettings) -> Option<OutlierDetect
 pub(super) struct EndpointShare {
     pub(super) weight: u32,
     /// Whether the endpoint receives no new traffic and keeps its existing connections.
-    pub(super) drains: bool,
+    pub(super) is_draining: bool,
     /// Whether it receives traffic only when no other endpoint is available.
     pub(super) is_reserve: bool,
 }
@@ -171,9 +171,9 @@ pub(super) struct EndpointShare {
 pub(super) fn assignment(name: &str, endpoints: &BTreeMap<SocketAddr, EndpointShare>) -> Vec<u8> {
     // Omit weights if all are equal, as Go Sidecar does.
     let weights: HashSet<u32> = endpoints.values().map(|share| share.weight).collect();
-    let weight = |share: &EndpointShare| number((weights.len() > 1).then_some(share.weight));
+    let weight = |share: &EndpointShare| uint32_value((weights.len() > 1).then_some(share.weight));
     let encode = |(at, share): (&SocketAddr, &EndpointShare)| {
-        let health = if share.drains {
+        let health = if share.is_draining {
             HealthStatus::Draining
         } else {
             HealthStatus::Unknown
@@ -207,7 +207,7 @@ pub(super) fn assignment(name: &str, endpoints: &BTreeMap<SocketAddr, EndpointSh
 /// Encoding version of an HTTP listener. Envoy closes the connections of a listener that changes,
 /// so the encoding of every release remains supported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ListenerForm {
+pub(super) enum ListenerEncoding {
     Current,
     /// The form of 0.4.0 to 0.6.0, which answers HTTP/1.0 with 426.
     V0_4,
@@ -215,12 +215,12 @@ pub(super) enum ListenerForm {
     V0_3,
 }
 
-impl ListenerForm {
-    pub(super) const FORMER: [Self; 2] = [Self::V0_4, Self::V0_3];
+impl ListenerEncoding {
+    pub(super) const LEGACY: [Self; 2] = [Self::V0_4, Self::V0_3];
 }
 
 pub(super) fn listener(
-    form: ListenerForm,
+    form: ListenerEncoding,
     name: &str,
     service: &str,
     at: SocketAddr,
@@ -260,7 +260,7 @@ pub(super) fn listener(
 }
 
 fn connection_manager(
-    form: ListenerForm,
+    form: ListenerEncoding,
     name: &str,
     service: &str,
     at: SocketAddr,
@@ -279,7 +279,7 @@ fn connection_manager(
             )),
             // 0 disables the route's idle timeout. The connection manager's timeout still limits
             // the wait for request headers.
-            idle_timeout: (form != ListenerForm::V0_3)
+            idle_timeout: (form != ListenerEncoding::V0_3)
                 .then(|| duration(service_settings.idle_timeout.unwrap_or_default())),
         }),
     };
@@ -305,7 +305,7 @@ fn connection_manager(
         }],
         route_config: Some(routes),
         // By default, nginx's `proxy_pass` speaks HTTP/1.0.
-        http_protocol_options: (form == ListenerForm::Current).then(|| Http1ProtocolOptions {
+        http_protocol_options: (form == ListenerEncoding::Current).then(|| Http1ProtocolOptions {
             accept_http_10: true,
             // `Host` is optional in HTTP/1.0, but Envoy needs one.
             default_host_for_http_10: at.to_string(),
@@ -363,6 +363,6 @@ fn duration(time: Duration) -> protobuf::Duration {
     }
 }
 
-fn number(value: Option<u32>) -> Option<protobuf::UInt32Value> {
+fn uint32_value(value: Option<u32>) -> Option<protobuf::UInt32Value> {
     value.map(|value| protobuf::UInt32Value { value })
 }

@@ -39,13 +39,13 @@ use problem::{Problem, Reporter};
 use routes::View;
 use tokio::time::Instant;
 
-pub use self::traffic::Admin;
-use self::{resources::Composer, server::XdsServer, service_settings::SettingsFile};
+pub use self::traffic::AdminClient;
+use self::{resources::ResourceBuilder, server::XdsServer, service_settings::SettingsFile};
 pub use proxy::plane::status::envoy::{EnvoyStatus, RejectedStatus, StreamStatus};
-use proxy::plane::{Detail, NextCheck, Plane, Report};
+use proxy::plane::{NextCheck, Plane, PlaneDetail, Report};
 
 /// Time within which an Envoy that starts together with the agent connects.
-const EXPECTED_WITHIN: Duration = Duration::from_secs(5);
+const CONNECT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Interval between lookups of a host name.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum time that new endpoints wait for the first lookup of their host.
@@ -73,7 +73,7 @@ pub struct Settings {
 #[derive(Debug)]
 pub struct EnvoyPlane {
     server: XdsServer,
-    composer: Composer,
+    composer: ResourceBuilder,
     /// Host names, with `ENVOY_USE_HOSTNAMES`. If one does not resolve, its endpoints keep their own addresses.
     hosts: Option<NameTracker>,
     lookup_reporter: Reporter,
@@ -82,7 +82,7 @@ pub struct EnvoyPlane {
     /// Version of the last routes for which resources were published.
     published: Option<u64>,
     /// Time by which an Envoy should have connected.
-    expected: Instant,
+    connect_deadline: Instant,
     /// Reports problems that do not affect the routes.
     reporter: Reporter,
 }
@@ -92,7 +92,7 @@ impl EnvoyPlane {
     pub fn new(settings: Settings) -> Self {
         Self {
             server: XdsServer::new((Ipv4Addr::LOCALHOST, settings.port).into(), settings.node),
-            composer: Composer::new(settings.bind).with_fallback(settings.is_needed),
+            composer: ResourceBuilder::new(settings.bind).with_fallback(settings.is_needed),
             hosts: settings
                 .hostnames
                 .map(|resolver| NameTracker::new(resolver, LOOKUP_INTERVAL)),
@@ -100,7 +100,7 @@ impl EnvoyPlane {
             settings_file: settings.settings_file.map(SettingsFile::new),
             is_needed: settings.is_needed,
             published: None,
-            expected: Instant::now() + EXPECTED_WITHIN,
+            connect_deadline: Instant::now() + CONNECT_GRACE_PERIOD,
             reporter: Reporter::default(),
         }
     }
@@ -118,10 +118,10 @@ impl EnvoyPlane {
     /// data plane, none is expected, and only a failure to listen is reported, as a warning.
     fn connection_problem(&self) -> Option<Problem> {
         if !self.is_needed {
-            return self.server.problem.clone().map(Problem::demoted);
+            return self.server.problem.clone().map(Problem::into_warning);
         }
         let (address, is_absent) = (self.server.address, self.server.status.served().is_absent);
-        (is_absent && self.expected <= Instant::now()).then(|| {
+        (is_absent && self.connect_deadline <= Instant::now()).then(|| {
             Problem::failed("envoy", format!("no Envoy has connected to {address}"))
                 .because("SIDECAR_PROXY is envoy, so services are not reachable from this host")
                 .fix("start Envoy")
@@ -139,13 +139,15 @@ impl EnvoyPlane {
                 .map(|(name, reason)| lookup_problem(name, reason));
             self.lookup_reporter.set(problems);
         }
-        self.server.status.counted(|kind| self.composer.count(kind));
+        self.server
+            .status
+            .set_resource_counts(|kind| self.composer.count(kind));
         self.published = Some(routes);
-        self.offer(routes);
+        self.push_to_server(routes);
     }
 
     /// Passes the resources to the xDS server. They are not encoded until the first Envoy connects.
-    fn offer(&mut self, routes: u64) {
+    fn push_to_server(&mut self, routes: u64) {
         if self.server.status.has_streams() {
             self.composer.start_encoding();
         }
@@ -175,10 +177,10 @@ impl Plane for EnvoyPlane {
             true => view.routes.clone(),
             false => Arc::new(view.routes.without_tunnels()),
         };
-        self.composer.follow(routes, &view.catalog);
+        self.composer.update_routes(routes, &view.catalog);
         if let Some(hosts) = &mut self.hosts {
             hosts.set_names(&self.composer.hostnames());
-            hosts.settle(FIRST_LOOKUP_TIMEOUT).await;
+            hosts.wait_for_first_results(FIRST_LOOKUP_TIMEOUT).await;
         }
         self.publish(routes.number);
         None
@@ -203,15 +205,15 @@ impl Plane for EnvoyPlane {
         let status = &self.server.status;
         Report {
             served: self.is_needed.then(|| status.served()),
-            trouble: self.server.problem.clone().filter(|_| self.is_needed),
-            detail: Detail::Envoy(Arc::new(status.current())),
+            error: self.server.problem.clone().filter(|_| self.is_needed),
+            detail: PlaneDetail::Envoy(Arc::new(status.current())),
         }
     }
 
     async fn event(&mut self) -> NextCheck {
         let lookup = OptionFuture::from(self.hosts.as_mut().map(NameTracker::changed));
         tokio::select! {
-            () = self.server.status.progress.notified() => self.offer(self.published?),
+            () = self.server.status.progress.notified() => self.push_to_server(self.published?),
             Some(()) = lookup => self.publish(self.published?),
         }
         None

@@ -45,9 +45,9 @@ pub(super) fn route_of_cluster<'a>(cluster: &str, routes: &'a Routes) -> Option<
         .by_port
         .get(&port)
         .filter(|route| !route.needs_builtin())?;
-    (letters(service) == letters(&route.service)).then_some((port, route))
+    (alphanumeric_only(service) == alphanumeric_only(&route.service)).then_some((port, route))
 }
 
-fn letters(name: &str) -> String {
+fn alphanumeric_only(name: &str) -> String {
     name.replace(|sign: char| !sign.is_ascii_alphanumeric(), "")
 }

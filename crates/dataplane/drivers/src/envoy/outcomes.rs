@@ -43,7 +43,7 @@ pub(super) struct Outcomes {
 /// Errors at one port that the cluster statistics do not include.
 #[derive(Debug, Default)]
 pub(super) struct PortOutcome {
-    pub(super) given_up: u64,
+    pub(super) abandoned: u64,
     pub(super) grpc_errors: u64,
 }
 
@@ -95,13 +95,16 @@ impl LastEndpoints {
                 outcome.grpc_errors += errors;
             } else {
                 let given_up = at_least - reported;
-                outcome.given_up += given_up;
+                outcome.abandoned += given_up;
                 total += given_up;
                 errors += given_up;
             }
             if (total > 0 || errors > 0)
-                && let Some(name) =
-                    InstanceName::between([&self.routes, routes], (Protocol::Tcp, port), address)
+                && let Some(name) = InstanceName::between_readings(
+                    [&self.routes, routes],
+                    (Protocol::Tcp, port),
+                    address,
+                )
             {
                 outcomes.instances.push(InstanceCalls {
                     name,
@@ -146,7 +149,7 @@ mod tests {
                 ..EndpointCounts::default()
             };
             let outcomes = last.advance([(("web:80".to_owned(), address), counts)].into(), &routes);
-            assert_eq!(outcomes.by_port[&80].given_up, given_up, "{case}");
+            assert_eq!(outcomes.by_port[&80].abandoned, given_up, "{case}");
             let errors: u64 = outcomes.instances.iter().map(|calls| calls.errors).sum();
             assert_eq!(errors, given_up, "{case}");
         }

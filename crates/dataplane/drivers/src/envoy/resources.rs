@@ -28,13 +28,13 @@ use rpds::RedBlackTreeMapSync;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    draining::Draining,
-    encode::{self, EndpointShare, ListenerForm},
+    draining::DrainingEndpoints,
+    encode::{self, EndpointShare, ListenerEncoding},
     names::{ServiceKey, grpc_cluster_of},
     service_settings::SettingsByService,
 };
 use proxy::is_listener;
-use routes::{Endpoint, Placement, Route, Routes};
+use routes::{Endpoint, PortPlacement, Route, Routes};
 
 /// Number of publications with remembered changes. A stream that is further behind compares all
 /// resources.
@@ -42,7 +42,7 @@ const CHANGE_SETS_MAX: usize = 64;
 
 /// Type of resource, in the order in which new ones are sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub enum Kind {
+pub enum ResourceType {
     /// `Cluster`: a service.
     #[default]
     Cluster,
@@ -52,12 +52,12 @@ pub enum Kind {
     Listener,
 }
 
-impl Kind {
+impl ResourceType {
     /// All types.
     pub const ALL: [Self; 3] = [Self::Cluster, Self::Endpoints, Self::Listener];
 
     /// Machine-readable name: `cluster`, `endpoints` or `listener`.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Cluster => "cluster",
             Self::Endpoints => "endpoints",
@@ -78,7 +78,7 @@ impl Kind {
     }
 
     /// Returns the type with this URL.
-    pub fn of_type_url(url: &str) -> Option<Self> {
+    pub fn from_type_url(url: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.type_url() == url)
     }
 
@@ -98,7 +98,7 @@ pub struct Resource {
     pub encoded: Vec<u8>,
     /// Legacy encodings of this resource from earlier releases, where they differ. An Envoy that
     /// already has one of them keeps it.
-    former: Vec<(ListenerForm, Arc<Self>)>,
+    legacy: Vec<(ListenerEncoding, Arc<Self>)>,
 }
 
 impl Resource {
@@ -107,28 +107,28 @@ impl Resource {
             name: name.clone(),
             version: format!("{:016x}", xxh3_64(&encoded)),
             encoded,
-            former: Vec::new(),
+            legacy: Vec::new(),
         }
     }
 
     /// Adds the encoding of an earlier release.
-    pub(super) fn with_former(mut self, form: ListenerForm, encoded: Vec<u8>) -> Self {
+    pub(super) fn with_legacy_encoding(mut self, form: ListenerEncoding, encoded: Vec<u8>) -> Self {
         if encoded != self.encoded {
-            self.former
+            self.legacy
                 .push((form, Arc::new(Self::new(&self.name, encoded))));
         }
         self
     }
 
     /// Returns this resource as it is encoded in `form`.
-    pub(super) fn in_form(self: &Arc<Self>, form: ListenerForm) -> &Arc<Self> {
-        let former = self.former.iter().find(|(other, _)| *other == form);
+    pub(super) fn in_encoding(self: &Arc<Self>, form: ListenerEncoding) -> &Arc<Self> {
+        let former = self.legacy.iter().find(|(other, _)| *other == form);
         former.map_or(self, |(_, resource)| resource)
     }
 }
 
 /// Changes of one publication.
-type ChangeSet = Arc<Vec<(Kind, Arc<str>)>>;
+type ChangeSet = Arc<Vec<(ResourceType, Arc<str>)>>;
 
 /// All resources at one time. Cloning is cheap: consecutive versions share unchanged resources.
 #[derive(Debug, Clone, Default)]
@@ -137,22 +137,22 @@ pub struct Resources {
     pub number: u64,
     by_kind: [RedBlackTreeMapSync<Arc<str>, Arc<Resource>>; 3],
     /// Changes of the latest publications, newest last.
-    steps: VecDeque<ChangeSet>,
+    change_sets: VecDeque<ChangeSet>,
 }
 
 impl Resources {
     /// Returns the resource with this type and name.
-    pub fn get(&self, kind: Kind, name: &str) -> Option<&Arc<Resource>> {
+    pub fn get(&self, kind: ResourceType, name: &str) -> Option<&Arc<Resource>> {
         self.by_kind[kind.index()].get(name)
     }
 
     /// Returns all resources of a type, by name.
-    pub fn all(&self, kind: Kind) -> impl Iterator<Item = &Arc<Resource>> {
+    pub fn all(&self, kind: ResourceType) -> impl Iterator<Item = &Arc<Resource>> {
         self.by_kind[kind.index()].values()
     }
 
     /// Returns the number of resources of a type.
-    pub fn count(&self, kind: Kind) -> usize {
+    pub fn count(&self, kind: ResourceType) -> usize {
         self.by_kind[kind.index()].size()
     }
 
@@ -161,16 +161,16 @@ impl Resources {
     pub(super) fn changed_since(
         &self,
         number: u64,
-    ) -> Option<impl Iterator<Item = &(Kind, Arc<str>)>> {
+    ) -> Option<impl Iterator<Item = &(ResourceType, Arc<str>)>> {
         let behind = usize::try_from(self.number.checked_sub(number)?).ok()?;
-        let first = self.steps.len().checked_sub(behind)?;
-        Some(self.steps.range(first..).flat_map(|step| step.iter()))
+        let first = self.change_sets.len().checked_sub(behind)?;
+        Some(self.change_sets.range(first..).flat_map(|step| step.iter()))
     }
 
     /// Adds, replaces or removes resources. Returns whether anything has changed.
     pub(super) fn apply(
         &mut self,
-        changes: impl IntoIterator<Item = (Kind, Arc<str>, Option<Resource>)>,
+        changes: impl IntoIterator<Item = (ResourceType, Arc<str>, Option<Resource>)>,
     ) -> bool {
         let mut step = Vec::new();
         for (kind, name, resource) in changes {
@@ -189,9 +189,9 @@ impl Resources {
             return false;
         }
         self.number += 1;
-        self.steps.push_back(Arc::new(step));
-        if self.steps.len() > CHANGE_SETS_MAX {
-            self.steps.pop_front();
+        self.change_sets.push_back(Arc::new(step));
+        if self.change_sets.len() > CHANGE_SETS_MAX {
+            self.change_sets.pop_front();
         }
         true
     }
@@ -199,54 +199,54 @@ impl Resources {
 
 /// Which xDS resources exist for one service at one port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct Outline {
+struct ResourceSet {
     has_cluster: bool,
     has_grpc: bool,
     /// Mode of its listener, if it has one.
     listener: Option<ProxyMode>,
 }
 
-impl Outline {
-    fn count(self, kind: Kind) -> usize {
+impl ResourceSet {
+    fn count(self, kind: ResourceType) -> usize {
         match kind {
-            Kind::Cluster | Kind::Endpoints => {
+            ResourceType::Cluster | ResourceType::Endpoints => {
                 usize::from(self.has_cluster) + usize::from(self.has_grpc)
             }
-            Kind::Listener => usize::from(self.listener.is_some()),
+            ResourceType::Listener => usize::from(self.listener.is_some()),
         }
     }
 }
 
 /// Builds resources from routes. A change rebuilds only the affected ones.
 #[derive(Debug)]
-pub struct Composer {
+pub struct ResourceBuilder {
     bind: IpAddr,
     /// Whether the built-in proxy serves the ports that [need it](Route::needs_builtin) in place of Envoy.
     has_fallback: bool,
     routes: Arc<Routes>,
-    draining: Draining,
+    draining: DrainingEndpoints,
     service_settings: Arc<SettingsByService>,
     /// Addresses of hosts, in hostname mode.
     hosts: Arc<HashMap<String, IpAddr>>,
     /// The set of resources of each service and port that has any.
-    outlines: HashMap<ServiceKey, Outline>,
+    resource_sets: HashMap<ServiceKey, ResourceSet>,
     /// Total number of resources of each type.
     counts: [usize; 3],
     /// The encoded resources; `None` until [`Self::start_encoding`].
     resources: Option<Resources>,
 }
 
-impl Composer {
+impl ResourceBuilder {
     /// Creates a composer without resources. Its listeners will use the address `bind`.
     pub fn new(bind: IpAddr) -> Self {
         Self {
             bind,
             has_fallback: false,
             routes: Arc::default(),
-            draining: Draining::default(),
+            draining: DrainingEndpoints::default(),
             service_settings: Arc::default(),
             hosts: Arc::default(),
-            outlines: HashMap::new(),
+            resource_sets: HashMap::new(),
             counts: [0; 3],
             resources: None,
         }
@@ -265,7 +265,7 @@ impl Composer {
     pub fn start_encoding(&mut self) {
         if self.resources.is_none() {
             self.resources = Some(Resources::default());
-            self.compose(self.all_keys());
+            self.rebuild(self.all_keys());
         }
     }
 
@@ -275,14 +275,14 @@ impl Composer {
     }
 
     /// Returns the number of resources of a type, encoded or not.
-    pub fn count(&self, kind: Kind) -> usize {
+    pub fn count(&self, kind: ResourceType) -> usize {
         self.counts[kind.index()]
     }
 
     /// Applies newer routes and a snapshot that is at least as new. Returns whether resources have
     /// changed.
-    pub fn follow(&mut self, routes: &Arc<Routes>, snapshot: &Arc<Snapshot>) -> bool {
-        let mut touched = self.draining.follow(snapshot);
+    pub fn update_routes(&mut self, routes: &Arc<Routes>, snapshot: &Arc<Snapshot>) -> bool {
+        let mut touched = self.draining.update(snapshot);
         for (port, _) in routes.by_port.changes_since(&self.routes.by_port) {
             for routes in [&self.routes, routes] {
                 let route = routes.by_port.get(&port);
@@ -290,7 +290,7 @@ impl Composer {
             }
         }
         self.routes = routes.clone();
-        self.compose(touched)
+        self.rebuild(touched)
     }
 
     /// Applies new settings of services. Returns whether resources have changed.
@@ -299,7 +299,7 @@ impl Composer {
             return false;
         }
         self.service_settings = service_settings.clone();
-        self.compose(self.all_keys())
+        self.rebuild(self.all_keys())
     }
 
     /// Applies new addresses of hosts. Returns whether resources have changed.
@@ -314,7 +314,7 @@ impl Composer {
             .collect();
         touched.extend(self.draining.keys().cloned());
         self.hosts = hosts;
-        self.compose(touched)
+        self.rebuild(touched)
     }
 
     /// Returns the host names of all instances.
@@ -336,10 +336,10 @@ impl Composer {
         routed.chain(self.draining.keys().cloned()).collect()
     }
 
-    fn compose(&mut self, keys: BTreeSet<ServiceKey>) -> bool {
+    fn rebuild(&mut self, keys: BTreeSet<ServiceKey>) -> bool {
         let mut changes = Vec::new();
         for key in keys {
-            let (outline, endpoints) = self.outline(&key);
+            let (outline, endpoints) = self.resource_set(&key);
             if self.resources.is_some() {
                 changes.extend(self.encode(&key, outline, &endpoints));
             }
@@ -350,19 +350,19 @@ impl Composer {
     }
 
     /// Stores which resources a service has at a port, and updates the totals.
-    fn record(&mut self, key: ServiceKey, outline: Outline) {
-        let before = self.outlines.remove(&key).unwrap_or_default();
-        for kind in Kind::ALL {
+    fn record(&mut self, key: ServiceKey, outline: ResourceSet) {
+        let before = self.resource_sets.remove(&key).unwrap_or_default();
+        for kind in ResourceType::ALL {
             self.counts[kind.index()] += outline.count(kind);
             self.counts[kind.index()] -= before.count(kind);
         }
         if outline.has_cluster {
-            self.outlines.insert(key, outline);
+            self.resource_sets.insert(key, outline);
         }
     }
 
     /// Decides which resources a service has at a port. Returns them with its endpoints.
-    fn outline(&self, key: &ServiceKey) -> (Outline, BTreeMap<SocketAddr, EndpointShare>) {
+    fn resource_set(&self, key: &ServiceKey) -> (ResourceSet, BTreeMap<SocketAddr, EndpointShare>) {
         let (port, service) = key;
         let route = self.routes.by_port.get(port);
         let route = route.filter(|route| route.service == *service);
@@ -370,21 +370,25 @@ impl Composer {
         let own_route = route.filter(|_| builtin_route.is_none());
         let endpoints = match builtin_route {
             Some(route) => self.relay_endpoints(*port, route),
-            None => self.endpoints(*port, route, self.draining.of(key)),
+            None => self.endpoints(*port, route, self.draining.get(key)),
         };
         let has_cluster = !endpoints.is_empty() || own_route.is_some_and(|route| route.is_vacant());
         // Without a route, the clusters stay for the connections of the earlier listener.
         let has_grpc = has_cluster
             && route.map_or_else(
-                || self.outlines.get(key).is_some_and(|before| before.has_grpc),
+                || {
+                    self.resource_sets
+                        .get(key)
+                        .is_some_and(|before| before.has_grpc)
+                },
                 |route| route.mode != ProxyMode::Tcp,
             );
         // Without an available endpoint, Envoy answers requests with 503, and connections are refused.
         let has_listener = |mode: &ProxyMode| {
             has_cluster
-                && (*mode != ProxyMode::Tcp || endpoints.values().any(|share| !share.drains))
+                && (*mode != ProxyMode::Tcp || endpoints.values().any(|share| !share.is_draining))
         };
-        let outline = Outline {
+        let outline = ResourceSet {
             has_cluster,
             has_grpc,
             listener: own_route.map(|route| route.mode).filter(has_listener),
@@ -396,19 +400,19 @@ impl Composer {
     fn encode(
         &self,
         (port, service): &ServiceKey,
-        outline: Outline,
+        outline: ResourceSet,
         endpoints: &BTreeMap<SocketAddr, EndpointShare>,
-    ) -> [(Kind, Arc<str>, Option<Resource>); 5] {
+    ) -> [(ResourceType, Arc<str>, Option<Resource>); 5] {
         let name: Arc<str> = format!("{service}:{port}").into();
         let grpc_name = grpc_cluster_of(&name);
-        let service_settings = self.service_settings.of(service);
+        let service_settings = self.service_settings.for_service(service);
         let listener = outline.listener.map(|mode| {
             let address = SocketAddr::new(self.bind, *port);
             let encoded =
                 |form| encode::listener(form, &name, service, address, mode, &service_settings);
-            let mut listener = Resource::new(&name, encoded(ListenerForm::Current));
-            for form in ListenerForm::FORMER {
-                listener = listener.with_former(form, encoded(form));
+            let mut listener = Resource::new(&name, encoded(ListenerEncoding::Current));
+            for form in ListenerEncoding::LEGACY {
+                listener = listener.with_legacy_encoding(form, encoded(form));
             }
             listener
         });
@@ -420,20 +424,20 @@ impl Composer {
             let cluster = exists.then(|| encode::cluster(name, is_grpc, &service_settings));
             let assignment = exists.then(|| encode::assignment(name, endpoints));
             [
-                resource(Kind::Cluster, name, cluster),
-                resource(Kind::Endpoints, name, assignment),
+                resource(ResourceType::Cluster, name, cluster),
+                resource(ResourceType::Endpoints, name, assignment),
             ]
         };
         let [cluster, assignment] = upstream(&name, outline.has_cluster, false);
         let [grpc_cluster, grpc_assignment] = upstream(&grpc_name, outline.has_grpc, true);
-        let listener = (Kind::Listener, name, listener);
+        let listener = (ResourceType::Listener, name, listener);
         [cluster, assignment, grpc_cluster, grpc_assignment, listener]
     }
 
     /// Returns the built-in proxy as the only endpoint of a port that it serves. Empty in `tcp`
     /// mode, since an existing TCP connection never picks another endpoint.
     fn relay_endpoints(&self, port: u16, route: &Route) -> BTreeMap<SocketAddr, EndpointShare> {
-        if route.mode == ProxyMode::Tcp || route.placement == Placement::Unserved {
+        if route.mode == ProxyMode::Tcp || route.placement == PortPlacement::Unserved {
             return BTreeMap::new();
         }
         let ip = match self.bind {
@@ -443,7 +447,7 @@ impl Composer {
         };
         let share = EndpointShare {
             weight: 1,
-            drains: false,
+            is_draining: false,
             is_reserve: false,
         };
         BTreeMap::from([(SocketAddr::new(ip, port), share)])
@@ -478,17 +482,17 @@ impl Composer {
                 continue;
             }
             if let Some(ip) = self.hosts.get(&endpoint.hostname)
-                && !net::api_entrance::is_entrance(address.ip())
+                && !net::api_alias::is_api_alias(address.ip())
             {
                 address.set_ip(*ip);
             }
             let weight = u32::from(endpoint.weight);
             let share = shares.entry(address).or_insert(EndpointShare {
                 weight: 0,
-                drains,
+                is_draining: drains,
                 is_reserve,
             });
-            if share.drains == drains {
+            if share.is_draining == drains {
                 share.weight = share.weight.max(weight);
             }
         }

@@ -15,7 +15,7 @@ use envoy_types::pb::{
     },
     google::{protobuf::Any, rpc},
 };
-use net::{http_server, port_trouble::AgentPort};
+use net::{agent_port::AgentPort, http_server};
 use problem::Problem;
 use tokio::{
     net::TcpListener,
@@ -30,9 +30,9 @@ use tonic::{
 use tracing::debug;
 
 use super::{
-    resources::{Kind, Resource, Resources},
+    resources::{Resource, ResourceType, Resources},
     status::SharedStatus,
-    subscription::{Protocol, Request, Response, Subscription, shortened},
+    subscription::{Protocol, Request, Response, Subscription, truncate_message},
 };
 
 /// Maximum number of concurrent streams. Each Envoy has one.
@@ -50,7 +50,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Resources shared by all streams. `None` until routing begins.
-pub(super) type Published = watch::Receiver<Option<Arc<Resources>>>;
+pub(super) type ResourcesReceiver = watch::Receiver<Option<Arc<Resources>>>;
 
 /// The xDS server. Its port and its streams close when it is dropped.
 #[derive(Debug)]
@@ -86,11 +86,11 @@ impl XdsServer {
             Err(error) => {
                 let explain = || AgentPort::Xds.problem(self.address, &error);
                 self.problem.get_or_insert_with(explain);
-                return self.status.listens(Err(error.to_string()));
+                return self.status.set_listening(Err(error.to_string()));
             }
         };
         self.problem = None;
-        self.status.listens(Ok(self.address));
+        self.status.set_listening(Ok(self.address));
         let service = AggregatedDiscoveryServiceServer::new(XdsService {
             node: self.node.clone(),
             resources_rx: self.resources_tx.subscribe(),
@@ -114,7 +114,7 @@ impl XdsServer {
 
     /// Offers the resources of these routes to all streams.
     pub(super) fn publish(&self, routes: u64, resources: &Resources) {
-        if self.status.serves(routes, resources) {
+        if self.status.set_latest(routes, resources) {
             debug!(number = resources.number, "resources for Envoy");
             let resources = Arc::new(resources.clone());
             self.resources_tx.send_replace(Some(resources));
@@ -125,7 +125,7 @@ impl XdsServer {
 #[derive(Debug)]
 struct XdsService {
     node: String,
-    resources_rx: Published,
+    resources_rx: ResourcesReceiver,
     status: Arc<SharedStatus>,
 }
 
@@ -157,7 +157,7 @@ impl XdsService {
         &self,
         requests: Streaming<Q>,
     ) -> Result<TonicResponse<Responses<Q::Response>>, Status> {
-        let Some(number) = self.status.open(Q::PROTOCOL, STREAMS_MAX) else {
+        let Some(number) = self.status.add_stream(Q::PROTOCOL, STREAMS_MAX) else {
             return Err(Status::resource_exhausted(format!(
                 "{STREAMS_MAX} streams are open already"
             )));
@@ -182,12 +182,12 @@ struct XdsStream {
     node: String,
     status: Arc<SharedStatus>,
     subscription: Subscription,
-    resources_rx: Published,
+    resources_rx: ResourcesReceiver,
 }
 
 impl Drop for XdsStream {
     fn drop(&mut self) {
-        self.status.closed(self.number);
+        self.status.remove_stream(self.number);
     }
 }
 
@@ -207,7 +207,7 @@ impl XdsStream {
                     return;
                 }
             }
-            self.status.progressed(self.number, &self.subscription);
+            self.status.update_stream(self.number, &self.subscription);
             let deadline = self.subscription.deadline().map(Instant::from_std);
             tokio::select! {
                 () = responses_tx.closed() => return,
@@ -221,25 +221,26 @@ impl XdsStream {
                     }
                 }
                 request = requests.message() => match request {
-                    Ok(Some(request)) => self.take(request),
+                    Ok(Some(request)) => self.handle_request(request),
                     Ok(None) => return,
                     Err(error) => {
                         debug!(%error, "an Envoy's stream has ended");
                         return;
                     }
                 },
-                () = sys::task::until(deadline) => {}
+                () = sys::task::sleep_until_some(deadline) => {}
             }
         }
     }
 
-    fn take<Q: XdsRequest>(&mut self, request: Q) {
+    fn handle_request<Q: XdsRequest>(&mut self, request: Q) {
         let (node, type_url, request) = request.into_parts();
         if let Some(node) = node {
             debug!(node = node.id, "an Envoy has identified itself");
-            self.status.named(self.number, shortened(&node.id));
+            self.status
+                .set_node_id(self.number, truncate_message(&node.id));
         }
-        let Some(kind) = Kind::of_type_url(&type_url) else {
+        let Some(kind) = ResourceType::from_type_url(&type_url) else {
             debug!(
                 kind = type_url,
                 "an Envoy requests an unknown resource type"
@@ -272,7 +273,7 @@ fn control_plane(node: &str) -> Option<ControlPlane> {
     })
 }
 
-fn any(kind: Kind, resource: &Resource) -> Any {
+fn pack_resource(kind: ResourceType, resource: &Resource) -> Any {
     Any {
         type_url: kind.type_url(),
         value: resource.encoded.clone(),
@@ -303,7 +304,7 @@ impl XdsRequest for DiscoveryRequest {
         DiscoveryResponse {
             version_info: response.version,
             resources: resources
-                .map(|resource| any(response.kind, resource))
+                .map(|resource| pack_resource(response.kind, resource))
                 .collect(),
             type_url: response.kind.type_url(),
             nonce: response.nonce,
@@ -333,7 +334,7 @@ impl XdsRequest for DeltaDiscoveryRequest {
         let resources = response.resources.iter().map(|resource| DeltaResource {
             name: resource.name.to_string(),
             version: resource.version.clone(),
-            resource: Some(any(response.kind, resource)),
+            resource: Some(pack_resource(response.kind, resource)),
             ..DeltaResource::default()
         });
         DeltaDiscoveryResponse {

@@ -12,14 +12,14 @@ use tracing::info;
 
 use sys::text::values::parse_duration;
 use sys::{
-    files::{file_stamp::FileStamp, user_file},
+    files::{file_fingerprint::FileFingerprint, user_file},
     text::invisible,
 };
 
 /// Maximum size of the file, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Wildcard key: its settings apply to all services that are not listed.
-const EVERY: &str = "*";
+const WILDCARD: &str = "*";
 
 /// Settings of all services.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
@@ -89,8 +89,8 @@ impl SettingsByService {
     pub fn parse(text: &str) -> Result<Self, String> {
         invisible::check_lines(text)
             .map_err(|(line, invisible)| format!("line {line}: {invisible}"))?;
-        let service_settings: Self = sys::json::decode(text)
-            .map_err(|error| user_file::without_value(&error.to_string()))?;
+        let service_settings: Self =
+            sys::json::decode(text).map_err(|error| user_file::redact_value(&error.to_string()))?;
         for (service, settings) in &service_settings.0 {
             let detection = settings.outlier_detection.clone().unwrap_or_default();
             if detection
@@ -116,8 +116,8 @@ impl SettingsByService {
     }
 
     /// Returns the settings of a service.
-    pub fn of(&self, service: &str) -> ServiceSettings {
-        let settings = self.0.get(service).or_else(|| self.0.get(EVERY));
+    pub fn for_service(&self, service: &str) -> ServiceSettings {
+        let settings = self.0.get(service).or_else(|| self.0.get(WILDCARD));
         settings.cloned().unwrap_or_default()
     }
 }
@@ -128,7 +128,7 @@ pub(super) struct SettingsFile {
     path: PathBuf,
     /// The file's metadata at the last read: `None` before the first read, `Some(None)` if the file
     /// was missing.
-    stamp: Option<Option<FileStamp>>,
+    fingerprint: Option<Option<FileFingerprint>>,
     reporter: Reporter,
 }
 
@@ -136,7 +136,7 @@ impl SettingsFile {
     pub(super) fn new(path: PathBuf) -> Self {
         Self {
             path,
-            stamp: None,
+            fingerprint: None,
             reporter: Reporter::default(),
         }
     }
@@ -144,8 +144,8 @@ impl SettingsFile {
     /// Returns the settings of a changed, valid file. A removed file means no settings.
     pub(super) async fn read_if_changed(&mut self) -> Option<SettingsByService> {
         let metadata = tokio::fs::metadata(&self.path).await;
-        let stamp = metadata.ok().as_ref().map(FileStamp::from);
-        if self.stamp.replace(stamp) == Some(stamp) {
+        let stamp = metadata.ok().as_ref().map(FileFingerprint::from);
+        if self.fingerprint.replace(stamp) == Some(stamp) {
             return None;
         }
         let settings = match user_file::read_async(&self.path, FILE_BYTES_MAX).await {
@@ -181,10 +181,10 @@ mod tests {
                 "*": {"max_connections": 7, "outlier_detection": {"consecutive_5xx": 3}}}"#,
         )
         .unwrap();
-        let web = service_settings.of("web");
+        let web = service_settings.for_service("web");
         assert_eq!(web.request_timeout, Some(Duration::from_secs(30)));
         assert_eq!(web.max_connections, None);
-        assert_eq!(service_settings.of("db").max_connections, Some(7));
+        assert_eq!(service_settings.for_service("db").max_connections, Some(7));
         for (text, reason) in [
             ("[", "line 1"),
             (

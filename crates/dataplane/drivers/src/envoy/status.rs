@@ -10,13 +10,13 @@ use catalog::Protocol::Tcp;
 use tokio::sync::Notify;
 
 use proxy::plane::{
-    Served,
+    ServedRoutes,
     status::envoy::{Counts, EnvoyStatus, RejectedStatus, StreamStatus},
 };
 
 use super::{
     names::port_of,
-    resources::{Kind, Resources},
+    resources::{ResourceType, Resources},
     subscription::{Protocol, Rejection, Subscription},
 };
 
@@ -26,19 +26,19 @@ const REJECTED_MAX: usize = 1024;
 /// Status that all streams update.
 #[derive(Debug, Default)]
 pub(super) struct SharedStatus {
-    content: Mutex<Content>,
+    content: Mutex<StatusState>,
     /// Notified when the served routes may have changed.
     pub(super) progress: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Content {
+struct StatusState {
     status: EnvoyStatus,
     /// Versions of the newest routes, and of the resources built from them.
     newest: Option<(u64, u64)>,
     streams: BTreeMap<u64, Stream>,
     /// The last routes that all connected Envoys had applied.
-    served: Served,
+    served: ServedRoutes,
     next: u64,
 }
 
@@ -51,12 +51,12 @@ struct Stream {
 }
 
 impl SharedStatus {
-    fn lock(&self) -> MutexGuard<'_, Content> {
+    fn lock(&self) -> MutexGuard<'_, StatusState> {
         sys::lock(&self.content)
     }
 
     /// Returns the routes that all connected Envoys have.
-    pub(super) fn served(&self) -> Served {
+    pub(super) fn served(&self) -> ServedRoutes {
         let content = &mut *self.lock();
         let (served, streams) = (&mut content.served, content.streams.values());
         served.is_absent = content.streams.is_empty();
@@ -81,7 +81,7 @@ impl SharedStatus {
                 let entry = rejected
                     .entry((rejection.kind, rejection.name.clone()))
                     .or_insert_with(|| RejectedStatus {
-                        kind: rejection.kind.word().to_owned(),
+                        kind: rejection.kind.as_str().to_owned(),
                         name: rejection.name.to_string(),
                         words: rejection.message.clone(),
                         nodes: BTreeSet::new(),
@@ -100,14 +100,14 @@ impl SharedStatus {
         }
     }
 
-    pub(super) fn listens(&self, at: Result<SocketAddr, String>) {
+    pub(super) fn set_listening(&self, at: Result<SocketAddr, String>) {
         let mut content = self.lock();
         content.status.listening = at.as_ref().ok().copied();
         content.status.trouble = at.err();
     }
 
     /// Reports that routing has begun, and the number of resources of each type.
-    pub(super) fn counted(&self, count: impl Fn(Kind) -> usize) {
+    pub(super) fn set_resource_counts(&self, count: impl Fn(ResourceType) -> usize) {
         let status = &mut self.lock().status;
         status.routing = true;
         status.resources = by_kind(count);
@@ -120,13 +120,13 @@ impl SharedStatus {
 
     /// Records the newest routes, and the resources built from them. Returns whether the resources
     /// changed.
-    pub(super) fn serves(&self, routes: u64, resources: &Resources) -> bool {
+    pub(super) fn set_latest(&self, routes: u64, resources: &Resources) -> bool {
         let before = self.lock().newest.replace((routes, resources.number));
         before.is_none_or(|(_, number)| number != resources.number)
     }
 
     /// Registers a new stream and returns its number; `None` if `max` streams are open.
-    pub(super) fn open(&self, protocol: Protocol, max: usize) -> Option<u64> {
+    pub(super) fn add_stream(&self, protocol: Protocol, max: usize) -> Option<u64> {
         let mut content = self.lock();
         if content.streams.len() >= max {
             content.status.streams_refused += 1;
@@ -150,25 +150,25 @@ impl SharedStatus {
         Some(number)
     }
 
-    pub(super) fn closed(&self, number: u64) {
+    pub(super) fn remove_stream(&self, number: u64) {
         let mut content = self.lock();
         content.streams.remove(&number);
         self.progress.notify_one();
     }
 
-    pub(super) fn named(&self, number: u64, node: &str) {
+    pub(super) fn set_node_id(&self, number: u64, node: &str) {
         if let Some(stream) = self.lock().streams.get_mut(&number) {
             node.clone_into(&mut stream.status.node);
         }
     }
 
     /// Increments one of the counters by resource type.
-    pub(super) fn count(&self, kind: Kind, counter: fn(&mut EnvoyStatus) -> &mut Counts) {
+    pub(super) fn count(&self, kind: ResourceType, counter: fn(&mut EnvoyStatus) -> &mut Counts) {
         let status = &mut self.lock().status;
-        *counter(status).entry(kind.word()).or_default() += 1;
+        *counter(status).entry(kind.as_str()).or_default() += 1;
     }
 
-    pub(super) fn progressed(&self, number: u64, subscription: &Subscription) {
+    pub(super) fn update_stream(&self, number: u64, subscription: &Subscription) {
         let settled = subscription.is_settled();
         let settled_at = subscription.settled_at();
         let counts = by_kind(|kind| subscription.count(kind));
@@ -182,6 +182,8 @@ impl SharedStatus {
     }
 }
 
-fn by_kind<T>(value: impl Fn(Kind) -> T) -> BTreeMap<&'static str, T> {
-    Kind::ALL.map(|kind| (kind.word(), value(kind))).into()
+fn by_kind<T>(value: impl Fn(ResourceType) -> T) -> BTreeMap<&'static str, T> {
+    ResourceType::ALL
+        .map(|kind| (kind.as_str(), value(kind)))
+        .into()
 }

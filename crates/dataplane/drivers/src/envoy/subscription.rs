@@ -6,18 +6,18 @@
 //! - Resources are sent in dependency order. A listener waits for its clusters and their endpoints.
 //!   A cluster is removed after its listener. A listener that is replaced by another on the same
 //!   port is removed in the response that adds the new one. No change waits for an ACK for longer
-//!   than [`WAIT_MAX`].
+//!   than [`DEPENDENCY_WAIT_MAX`].
 //! - After a NACK, the response's changes are resent in parts until each rejected resource is
 //!   identified. Rejected resources are omitted, or keep their previous version, until they change.
 //!   They do not block other resources.
-//! - A listener that the client got from an earlier release keeps that [encoding](ListenerForm),
+//! - A listener that the client got from an earlier release keeps that [encoding](ListenerEncoding),
 //!   since Envoy would otherwise close its connections. In state of the world, one version covers
 //!   all listeners. So such a client also gets new listeners without HTTP/1.0 until it restarts:
 //!   the next agent could not tell which listener has which encoding.
 //!
 //! Sources: Envoy's "xDS REST and gRPC protocol"; measurements with Envoy 1.40.
 
-mod kind_state;
+mod type_state;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,21 +27,21 @@ use std::{
 
 use xxhash_rust::xxh3::Xxh3;
 
-use self::kind_state::{ClientState, KindState, ResourceChange};
+use self::type_state::{ClientState, ResourceChange, TypeState};
 use super::{
-    encode::ListenerForm,
+    encode::ListenerEncoding,
     names::{grpc_cluster_of, listener_of, port_of},
-    resources::{Kind, Resource, Resources},
+    resources::{Resource, ResourceType, Resources},
 };
 
-/// Suffix of the state-of-the-world version of listeners in [`ListenerForm::Current`].
+/// Suffix of the state-of-the-world version of listeners in [`ListenerEncoding::Current`].
 const CURRENT_FORM_SUFFIX: &str = "-2";
 /// Length of a version hash, without [`CURRENT_FORM_SUFFIX`].
 const HASH_DIGITS: usize = 16;
 /// Maximum length of an Envoy's error message, in bytes.
 const MESSAGE_BYTES_MAX: usize = 1024;
 /// Maximum time that a change waits for its dependencies.
-pub const WAIT_MAX: Duration = Duration::from_secs(1);
+pub const DEPENDENCY_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Variant of the xDS protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,7 +73,7 @@ pub struct Request {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Response {
     /// Resource type.
-    pub kind: Kind,
+    pub kind: ResourceType,
     /// Nonce, which the client echoes in its ACK or NACK.
     pub nonce: String,
     /// State of the world only: hash of the names and versions of all resources that the client has
@@ -89,7 +89,7 @@ pub struct Response {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rejection {
     /// Resource type.
-    pub kind: Kind,
+    pub kind: ResourceType,
     /// Resource name.
     pub name: Arc<str>,
     /// Rejected version.
@@ -104,7 +104,7 @@ pub struct Subscription {
     protocol: Protocol,
     /// The resources to serve; `None` until routing begins. No responses are sent before that.
     resources: Option<Arc<Resources>>,
-    kinds: [KindState; 3],
+    kinds: [TypeState; 3],
     nonces: u64,
     /// Time of the last [`Self::poll`].
     polled: Option<Instant>,
@@ -113,11 +113,11 @@ pub struct Subscription {
 /// Whether a change may be sent now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SendDecision {
-    Open,
+    Allowed,
     /// Wait until the client has acknowledged a response that this change depends on.
-    Later,
+    Wait,
     /// Do not send, because the client has rejected a dependency.
-    Shut,
+    Blocked,
 }
 
 impl Subscription {
@@ -126,7 +126,7 @@ impl Subscription {
         Self {
             protocol,
             resources: None,
-            kinds: Kind::ALL.map(KindState::new),
+            kinds: ResourceType::ALL.map(TypeState::new),
             nonces: 0,
             polled: None,
         }
@@ -134,7 +134,7 @@ impl Subscription {
 
     /// Whether the client has ACKed or NACKed all responses, and no changes are left to send.
     pub fn is_settled(&self) -> bool {
-        let is_settled = |state: &KindState| state.pending.is_none() && state.dirty.is_empty();
+        let is_settled = |state: &TypeState| state.pending.is_none() && state.dirty.is_empty();
         self.kinds.iter().all(is_settled)
     }
 
@@ -142,19 +142,20 @@ impl Subscription {
     /// while changes are outstanding, or before it has subscribed.
     pub fn settled_at(&self) -> Option<u64> {
         let resources = self.resources.as_ref()?;
-        let is_subscribed = |kind: Kind| self.kinds[kind.index()].is_subscribed;
-        let is_complete = is_subscribed(Kind::Cluster) && is_subscribed(Kind::Listener);
+        let is_subscribed = |kind: ResourceType| self.kinds[kind.index()].is_subscribed;
+        let is_complete =
+            is_subscribed(ResourceType::Cluster) && is_subscribed(ResourceType::Listener);
         (is_complete && self.is_settled()).then_some(resources.number)
     }
 
     /// Returns the number of names of a type for which the client's state is known.
-    pub fn count(&self, kind: Kind) -> usize {
+    pub fn count(&self, kind: ResourceType) -> usize {
         self.kinds[kind.index()].client.len()
     }
 
     /// Returns the resources that the client rejects.
     pub fn rejections(&self) -> impl Iterator<Item = Rejection> {
-        self.kinds.iter().flat_map(KindState::rejections)
+        self.kinds.iter().flat_map(TypeState::rejections)
     }
 
     /// Replaces the resources.
@@ -177,7 +178,7 @@ impl Subscription {
 
     /// Processes a request for a resource type. Returns `Some(true)` if it ACKs the outstanding
     /// response, `Some(false)` if it NACKs it, and otherwise `None`.
-    pub fn request(&mut self, kind: Kind, request: Request, now: Instant) -> Option<bool> {
+    pub fn request(&mut self, kind: ResourceType, request: Request, now: Instant) -> Option<bool> {
         let state = &mut self.kinds[kind.index()];
         let answered = state
             .pending
@@ -186,11 +187,13 @@ impl Subscription {
         if let Some((_, changes)) = answered {
             match &request.error {
                 None => {
-                    let freed = state.accepted(changes);
+                    let freed = state.record_ack(changes);
                     // Listeners that depend on a formerly rejected resource can be sent now.
-                    self.kinds[Kind::Listener.index()].dirty.extend(freed);
+                    self.kinds[ResourceType::Listener.index()]
+                        .dirty
+                        .extend(freed);
                 }
-                Some(message) => state.refused(changes, message, now),
+                Some(message) => state.record_nack(changes, message, now),
             }
         }
         self.kinds[kind.index()].subscribe(self.protocol, request, self.resources.as_deref());
@@ -200,7 +203,9 @@ impl Subscription {
     /// Returns the next response, if there is one. Call it until it returns `None`.
     pub fn poll(&mut self, now: Instant) -> Option<Response> {
         self.polled = Some(now);
-        Kind::ALL.into_iter().find_map(|kind| self.next(kind, now))
+        ResourceType::ALL
+            .into_iter()
+            .find_map(|kind| self.next_response(kind, now))
     }
 
     /// Returns when to call [`Self::poll`] again if no other event occurs. Valid after `poll` has
@@ -208,11 +213,11 @@ impl Subscription {
     pub fn deadline(&self) -> Option<Instant> {
         let kinds = self.kinds.iter();
         // Skip deadlines that had passed at the last poll: those names now wait for an event.
-        let deadlines = kinds.flat_map(KindState::deadlines);
+        let deadlines = kinds.flat_map(TypeState::deadlines);
         deadlines.filter(|due| Some(*due) > self.polled).min()
     }
 
-    fn next(&mut self, kind: Kind, now: Instant) -> Option<Response> {
+    fn next_response(&mut self, kind: ResourceType, now: Instant) -> Option<Response> {
         let resources = self.resources.clone()?;
         self.kinds[kind.index()].retry_rejected(now);
         loop {
@@ -220,9 +225,9 @@ impl Subscription {
             if !state.is_subscribed || state.pending.is_some() {
                 return None;
             }
-            let trial = state.trials.pop_front();
+            let trial = state.retry_batches.pop_front();
             let is_trial = trial.is_some();
-            let (changes, some_wait) = self.due(kind, &resources, trial.as_ref(), now);
+            let (changes, some_wait) = self.sendable_changes(kind, &resources, trial.as_ref(), now);
             let state = &mut self.kinds[kind.index()];
             if changes.is_empty() && is_trial {
                 continue;
@@ -233,19 +238,19 @@ impl Subscription {
             // Hold back an incomplete first response, as a starting Envoy treats it as complete. In
             // state of the world, an Envoy with resources from an earlier stream would lose those
             // that are still waiting.
-            if !state.is_answered && state.client.is_empty() && some_wait {
+            if !state.has_sent_response && state.client.is_empty() && some_wait {
                 state
                     .dirty
                     .extend(changes.into_iter().map(|(name, _)| name));
                 return None;
             }
-            (state.awaits_response, state.is_answered) = (false, true);
+            (state.awaits_response, state.has_sent_response) = (false, true);
             for (name, _) in &changes {
                 state.dirty.remove(name);
                 state.waiting.remove(name);
             }
-            if kind == Kind::Cluster {
-                self.renew_endpoints(&changes);
+            if kind == ResourceType::Cluster {
+                self.resend_endpoints(&changes);
             }
             return Some(self.response(kind, changes));
         }
@@ -253,7 +258,7 @@ impl Subscription {
 
     /// Marks the endpoints of resent clusters for resending, because Envoy waits for them even if
     /// they have not changed.
-    fn renew_endpoints(&mut self, changes: &[ResourceChange]) {
+    fn resend_endpoints(&mut self, changes: &[ResourceChange]) {
         let [clusters, endpoints, _] = &mut self.kinds;
         for (name, resource) in changes {
             if resource.is_none() {
@@ -280,9 +285,9 @@ impl Subscription {
 
     /// Returns the changes that may be sent now, and whether others are still waiting. With
     /// `trial`, only those names are considered, plus all removals.
-    fn due(
+    fn sendable_changes(
         &mut self,
-        kind: Kind,
+        kind: ResourceType,
         resources: &Resources,
         trial: Option<&BTreeSet<Arc<str>>>,
         now: Instant,
@@ -296,11 +301,12 @@ impl Subscription {
         let removals = trial.map(|_| &state.dirty);
         let candidates = trial.unwrap_or(&state.dirty).iter();
         let candidates = candidates.chain(removals.into_iter().flatten());
-        let form = if !state.is_answered && state.first_version == version_of_0_3(kind, resources) {
-            ListenerForm::V0_3
-        } else {
-            default_form(state)
-        };
+        let form =
+            if !state.has_sent_response && state.first_version == version_of_0_3(kind, resources) {
+                ListenerEncoding::V0_3
+            } else {
+                default_encoding(state)
+            };
         for name in candidates {
             let client = state.client.get(name);
             let is_held = |former: &&Arc<Resource>| {
@@ -308,33 +314,33 @@ impl Subscription {
             };
             let target = resources.get(kind, name).filter(|_| state.wants(name));
             let target = target.map(|current| {
-                let former = ListenerForm::FORMER.map(|form| current.in_form(form));
+                let former = ListenerEncoding::LEGACY.map(|form| current.in_encoding(form));
                 former
                     .into_iter()
                     .find(is_held)
-                    .unwrap_or_else(|| current.in_form(form))
+                    .unwrap_or_else(|| current.in_encoding(form))
             });
             match target {
                 Some(resource) => {
                     let is_current =
                         client.and_then(ClientState::version) == Some(&resource.version);
-                    if (is_current && !state.uncertain.contains(name)) || state.refuses(resource) {
+                    if (is_current && !state.uncertain.contains(name)) || state.rejects(resource) {
                         settled.push(name.clone());
                         continue;
                     }
                     if trial.is_some_and(|trial| !trial.contains(name)) {
                         continue;
                     }
-                    match self.gate_for_new(kind, name, resources) {
-                        SendDecision::Open => due.push((name.clone(), Some(resource.clone()))),
-                        SendDecision::Later if state.is_overdue(name, now) => {
+                    match self.decide_addition(kind, name, resources) {
+                        SendDecision::Allowed => due.push((name.clone(), Some(resource.clone()))),
+                        SendDecision::Wait if state.is_overdue(name, now) => {
                             due.push((name.clone(), Some(resource.clone())));
                         }
-                        SendDecision::Later => {
+                        SendDecision::Wait => {
                             awaited_ports.extend(port_of(name));
                             later.push(name.clone());
                         }
-                        SendDecision::Shut => settled.push(name.clone()),
+                        SendDecision::Blocked => settled.push(name.clone()),
                     }
                 }
                 None => {
@@ -347,8 +353,8 @@ impl Subscription {
                         settled.push(name.clone());
                         continue;
                     }
-                    match self.gate_for_gone(kind, name) {
-                        SendDecision::Later if !state.is_overdue(name, now) => {
+                    match self.decide_removal(kind, name) {
+                        SendDecision::Wait if !state.is_overdue(name, now) => {
                             later.push(name.clone());
                         }
                         _ => due.push((name.clone(), None)),
@@ -356,7 +362,7 @@ impl Subscription {
                 }
             }
         }
-        if kind == Kind::Listener && !awaited_ports.is_empty() {
+        if kind == ResourceType::Listener && !awaited_ports.is_empty() {
             // Keep the old listener until its successor on the same port can be sent.
             due.retain(|(name, resource)| {
                 let stays = resource.is_none()
@@ -375,7 +381,7 @@ impl Subscription {
             state.waiting.remove(&name);
         }
         for name in gone {
-            state.refused.remove(&name);
+            state.rejected.remove(&name);
         }
         let some_wait = !later.is_empty();
         for name in later {
@@ -385,43 +391,48 @@ impl Subscription {
         (due, some_wait)
     }
 
-    fn gate_for_new(&self, kind: Kind, name: &str, resources: &Resources) -> SendDecision {
-        if kind != Kind::Listener || self.kinds[kind.index()].holds(name) {
-            return SendDecision::Open;
+    fn decide_addition(
+        &self,
+        kind: ResourceType,
+        name: &str,
+        resources: &Resources,
+    ) -> SendDecision {
+        if kind != ResourceType::Listener || self.kinds[kind.index()].holds(name) {
+            return SendDecision::Allowed;
         }
         let [clusters, endpoints, _] = &self.kinds;
         if !clusters.is_subscribed {
-            return SendDecision::Open;
+            return SendDecision::Allowed;
         }
-        if clusters.refused.contains_key(name) || endpoints.refused.contains_key(name) {
-            return SendDecision::Shut;
+        if clusters.rejected.contains_key(name) || endpoints.rejected.contains_key(name) {
+            return SendDecision::Blocked;
         }
         let is_ready = |name: &str| clusters.is_sure_to_hold(name) && endpoints.holds(name);
-        // If only the cluster for gRPC is rejected, the listener is sent after `WAIT_MAX`.
+        // If only the cluster for gRPC is rejected, the listener is sent after `DEPENDENCY_WAIT_MAX`.
         let grpc = grpc_cluster_of(name);
-        let has_grpc = resources.get(Kind::Cluster, &grpc).is_some();
+        let has_grpc = resources.get(ResourceType::Cluster, &grpc).is_some();
         if is_ready(name) && (!has_grpc || is_ready(&grpc)) {
-            SendDecision::Open
+            SendDecision::Allowed
         } else {
-            SendDecision::Later
+            SendDecision::Wait
         }
     }
 
-    fn gate_for_gone(&self, kind: Kind, name: &str) -> SendDecision {
+    fn decide_removal(&self, kind: ResourceType, name: &str) -> SendDecision {
         let [clusters, _, listeners] = &self.kinds;
         let (before, name) = match kind {
-            Kind::Cluster => (listeners, listener_of(name)),
-            Kind::Endpoints => (clusters, name),
-            Kind::Listener => return SendDecision::Open,
+            ResourceType::Cluster => (listeners, listener_of(name)),
+            ResourceType::Endpoints => (clusters, name),
+            ResourceType::Listener => return SendDecision::Allowed,
         };
         if before.is_subscribed && before.may_hold(name) {
-            SendDecision::Later
+            SendDecision::Wait
         } else {
-            SendDecision::Open
+            SendDecision::Allowed
         }
     }
 
-    fn response(&mut self, kind: Kind, changes: Vec<ResourceChange>) -> Response {
+    fn response(&mut self, kind: ResourceType, changes: Vec<ResourceChange>) -> Response {
         self.nonces += 1;
         let nonce = self.nonces.to_string();
         let state = &mut self.kinds[kind.index()];
@@ -446,14 +457,16 @@ impl Subscription {
                     };
                 }
                 let mut version = version_of(all.values());
-                if kind == Kind::Listener && default_form(state) == ListenerForm::Current {
+                if kind == ResourceType::Listener
+                    && default_encoding(state) == ListenerEncoding::Current
+                {
                     version.push_str(CURRENT_FORM_SUFFIX);
                 }
                 // Envoy keeps endpoints that a response omits, but removes omitted clusters and
                 // listeners.
                 let resources = match kind {
-                    Kind::Endpoints => sets.collect(),
-                    Kind::Cluster | Kind::Listener => all.into_values().collect(),
+                    ResourceType::Endpoints => sets.collect(),
+                    ResourceType::Cluster | ResourceType::Listener => all.into_values().collect(),
                 };
                 (resources, Vec::new(), version)
             }
@@ -480,22 +493,22 @@ fn version_of<'a>(resources: impl Iterator<Item = &'a Arc<Resource>>) -> String 
 }
 
 /// Returns the version that 0.3.0 gave to all resources of a type.
-fn version_of_0_3(kind: Kind, resources: &Resources) -> String {
+fn version_of_0_3(kind: ResourceType, resources: &Resources) -> String {
     let all = resources.all(kind);
-    version_of(all.map(|current| current.in_form(ListenerForm::V0_3)))
+    version_of(all.map(|current| current.in_encoding(ListenerEncoding::V0_3)))
 }
 
 /// Returns the form of the listeners that a client is not known to hold. A bare hash as its first version marks a
 /// state-of-the-world client that 0.6.0 or an earlier release configured.
-fn default_form(state: &KindState) -> ListenerForm {
+fn default_encoding(state: &TypeState) -> ListenerEncoding {
     match state.first_version.len() {
-        HASH_DIGITS => ListenerForm::V0_4,
-        _ => ListenerForm::Current,
+        HASH_DIGITS => ListenerEncoding::V0_4,
+        _ => ListenerEncoding::Current,
     }
 }
 
 /// Truncates an Envoy's error message.
-pub(super) fn shortened(message: &str) -> &str {
+pub(super) fn truncate_message(message: &str) -> &str {
     &message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)]
 }
 

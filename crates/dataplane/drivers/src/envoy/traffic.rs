@@ -22,7 +22,7 @@ use super::{
     outcomes::{EndpointCounts, Endpoints, LastEndpoints},
 };
 use proxy::{
-    calls::{Reading, Readout},
+    calls::{CallSample, ReadingContext},
     plane::Counters,
     traffic::{EndpointTraffic, Traffic},
 };
@@ -38,7 +38,7 @@ const RESPONSE_TIME_METRIC: &str = "envoy_cluster_upstream_rq_time_sum";
 /// Client for the admin interface of an Envoy on this host, whichever discovery API configures that
 /// Envoy.
 #[derive(Debug)]
-pub struct Admin {
+pub struct AdminClient {
     /// `host:port`; `None` if there is no such interface.
     address: Option<String>,
     client: HttpClient,
@@ -100,17 +100,24 @@ impl Host {
     }
 }
 
-impl Counters for Admin {
-    fn count<'a>(&'a self, routes: &'a Routes, traffic: &'a mut Traffic) -> BoxFuture<'a, ()> {
+impl Counters for AdminClient {
+    fn add_traffic<'a>(
+        &'a self,
+        routes: &'a Routes,
+        traffic: &'a mut Traffic,
+    ) -> BoxFuture<'a, ()> {
         Box::pin(async {
             match self.read().await {
                 Ok((clusters, times)) => clusters.count(&times, routes, traffic),
-                Err(trouble) => traffic.trouble = Some(trouble),
+                Err(trouble) => traffic.error = Some(trouble),
             }
         })
     }
 
-    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Readout, String>> {
+    fn take_calls<'a>(
+        &'a self,
+        reading: ReadingContext<'a>,
+    ) -> BoxFuture<'a, Result<CallSample, String>> {
         Box::pin(async move {
             let (stats, clusters) = tokio::join!(self.read_stats(), self.read_clusters());
             let stats = stats?;
@@ -124,7 +131,7 @@ impl Counters for Admin {
     }
 }
 
-impl Admin {
+impl AdminClient {
     /// Creates a reader of the interface at `host:port`; `None` if Envoy has none.
     pub fn new(address: Option<String>, client: HttpClient) -> Self {
         Self {
@@ -139,7 +146,10 @@ impl Admin {
         let path = "/stats/prometheus?usedonly&filter=%5C.upstream_rq_time%24";
         let (clusters, (_, times)) =
             tokio::try_join!(self.read_clusters(), self.get(path, RESPONSE_TIMEOUT))?;
-        Ok((clusters, sums(&String::from_utf8_lossy(&times))))
+        Ok((
+            clusters,
+            parse_response_time_sums(&String::from_utf8_lossy(&times)),
+        ))
     }
 
     async fn read_clusters(&self) -> Result<Clusters, String> {
@@ -149,10 +159,10 @@ impl Admin {
 
     async fn read_stats(&self) -> Result<Stats, String> {
         let began = Instant::now();
-        let (status, mut body) = self.get(&calls::path(true), RESPONSE_TIMEOUT).await?;
+        let (status, mut body) = self.get(&calls::stats_path(true), RESPONSE_TIMEOUT).await?;
         if status != 200 {
             let left = RESPONSE_TIMEOUT.saturating_sub(began.elapsed());
-            (_, body) = self.get(&calls::path(false), left).await?;
+            (_, body) = self.get(&calls::stats_path(false), left).await?;
         }
         self.decode("/stats", &body)
     }
@@ -164,10 +174,7 @@ impl Admin {
             .as_ref()
             .ok_or("SIDECAR_ENVOY_ADMIN is empty")?;
         let url = format!("http://{admin}{path}");
-        let response = self
-            .client
-            .get_document(&url, RESPONSE_BYTES_MAX, limit)
-            .await;
+        let response = self.client.get_body(&url, RESPONSE_BYTES_MAX, limit).await;
         response.map_err(|error| {
             let query = path.find('?').map_or("", |start| &path[start..]);
             let error = error.to_string().replace(query, "");
@@ -213,7 +220,7 @@ impl Clusters {
             let is_tcp = route.mode == ProxyMode::Tcp;
             let hosts = cluster.host_statuses.iter();
             let port = traffic.port(number);
-            for endpoint in hosts.filter_map(|host| endpoint(host, is_tcp)) {
+            for endpoint in hosts.filter_map(|host| endpoint_traffic(host, is_tcp)) {
                 port.add(endpoint, is_tcp);
             }
             // Envoy replaces colons in the names of statistics.
@@ -226,7 +233,7 @@ impl Clusters {
 
 /// Converts Envoy's counters for one endpoint; `None` if it has no IP address, as with a Unix
 /// socket.
-fn endpoint(host: &Host, is_tcp: bool) -> Option<EndpointTraffic> {
+fn endpoint_traffic(host: &Host, is_tcp: bool) -> Option<EndpointTraffic> {
     let at = host.address.socket_address.as_ref()?;
     let [total, open, failed] = if is_tcp {
         ["cx_total", "cx_active", "cx_connect_fail"]
@@ -246,7 +253,7 @@ fn endpoint(host: &Host, is_tcp: bool) -> Option<EndpointTraffic> {
 
 /// Parses the total response time by cluster from lines such as
 /// `envoy_cluster_upstream_rq_time_sum{envoy_cluster_name="web_80"} 12`.
-fn sums(metrics: &str) -> HashMap<String, f64> {
+fn parse_response_time_sums(metrics: &str) -> HashMap<String, f64> {
     let sum = |line: &str| {
         let labels = line.strip_prefix(RESPONSE_TIME_METRIC)?;
         let (name, value) = labels
@@ -263,7 +270,7 @@ mod tests {
 
     #[test]
     fn response_times_are_parsed_from_the_metrics() {
-        let times = sums(
+        let times = parse_response_time_sums(
             "# TYPE envoy_cluster_upstream_rq_time histogram\n\
              envoy_cluster_upstream_rq_time_bucket{envoy_cluster_name=\"web_80\",le=\"0.5\"} 1\n\
              envoy_cluster_upstream_rq_time_sum{envoy_cluster_name=\"web_80\"} 12.5\n\
@@ -280,7 +287,7 @@ mod tests {
             "health_status": { "eds_health_status": "HEALTHY" }
         }"#;
         let host: Host = serde_json::from_str(host).unwrap();
-        let endpoint = endpoint(&host, false).expect("it has an address");
+        let endpoint = endpoint_traffic(&host, false).expect("it has an address");
         assert_eq!((endpoint.requests_total, endpoint.failed), (0, Some(2)));
         assert!(!endpoint.avoided);
     }

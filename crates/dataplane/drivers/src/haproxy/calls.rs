@@ -16,54 +16,56 @@ use std::{
 use routes::Route;
 use tokio::time::Instant;
 
-use super::stat::{Row, Table, named_port};
-use proxy::calls::{Calls, InstanceCalls, InstanceName, Readout, Unit, Unseen, increase};
+use super::stat::{StatRow, StatTable, port_from_name};
+use proxy::calls::{
+    CallSample, Calls, InstanceCalls, InstanceName, UndetectableErrors, Unit, increase,
+};
 
 /// First version that ends a request when its client closes the connection (`option abortonclose` by default).
 const ABORTS_ON_CLOSE: (u32, u32) = (3, 3);
 
 /// Turns HAProxy's cumulative counters into calls since the last reading.
 #[derive(Debug)]
-pub(super) struct Ledger {
+pub(super) struct CallTracker {
     /// Process ID and uptime of the process that was read.
     process: Option<(u32, Duration)>,
     read_at: Instant,
     /// ServicePorts by pool, in runtime mode.
     pub(super) pools: HashMap<String, u16>,
     /// The last counters, keyed by backend name, or by frontend name if the port has no backend.
-    proxies: HashMap<String, Counts>,
-    /// Calls not yet returned by [`Ledger::take`], by service.
+    proxies: HashMap<String, ProxyCounts>,
+    /// Calls not yet returned by [`CallTracker::take`], by service.
     untaken: BTreeMap<String, Calls>,
-    /// Total and error counts not yet returned by [`Ledger::take`], by instance.
+    /// Total and error counts not yet returned by [`CallTracker::take`], by instance.
     untaken_instances: BTreeMap<InstanceName, (u64, u64)>,
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Counts {
+pub(super) struct ProxyCounts {
     service: Option<String>,
     unit: Unit,
-    unseen: Unseen,
+    unseen: UndetectableErrors,
     open: u64,
-    figures: Figures,
+    stats: CallStats,
     /// Each server's instance and counters, keyed by server name.
-    servers: HashMap<String, (Option<InstanceName>, Figures)>,
+    servers: HashMap<String, (Option<InstanceName>, CallStats)>,
 }
 
 /// Counters of a proxy or a server, or their increase.
 #[derive(Debug, Clone, Copy, Default)]
-struct Figures {
+struct CallStats {
     total: u64,
     /// Responses with a 4xx status; the next field counts 5xx. A backend's counts include HAProxy's
     /// own responses.
     status_4xx: u64,
     status_5xx: u64,
     /// Other failures, which are not counted as 4xx or 5xx.
-    broken: u64,
+    other_failures: u64,
     client_aborts: u64,
 }
 
-impl Figures {
-    fn of(row: &Row<'_>) -> Self {
+impl CallStats {
+    fn from_row(row: &StatRow<'_>) -> Self {
         let failed = row.number("econ") + row.number("eresp");
         let (total, broken) = match (row.text("svname"), row.text("mode")) {
             ("FRONTEND", "http") => (row.number("req_tot"), 0),
@@ -86,7 +88,7 @@ impl Figures {
             total,
             status_4xx: row.number("hrsp_4xx"),
             status_5xx: row.number("hrsp_5xx"),
-            broken,
+            other_failures: broken,
             client_aborts: row.number("cli_abrt"),
         }
     }
@@ -96,13 +98,13 @@ impl Figures {
             total: increase(self.total, earlier.total),
             status_4xx: increase(self.status_4xx, earlier.status_4xx),
             status_5xx: increase(self.status_5xx, earlier.status_5xx),
-            broken: increase(self.broken, earlier.broken),
+            other_failures: increase(self.other_failures, earlier.other_failures),
             client_aborts: increase(self.client_aborts, earlier.client_aborts),
         }
     }
 }
 
-impl Counts {
+impl ProxyCounts {
     /// Returns total and errors since the `earlier` counts, and adds those of the servers to the `instances`.
     fn since(
         &self,
@@ -112,23 +114,23 @@ impl Counts {
         let servers = Vec::from_iter(self.servers.iter().map(|(name, (instance, figures))| {
             let (former, before) = earlier.servers.get(name).cloned().unwrap_or_default();
             (
-                InstanceName::sole(former, instance.clone()),
+                InstanceName::if_unambiguous(former, instance.clone()),
                 figures.since(before),
             )
         }));
-        let all = self.figures.since(earlier.figures);
+        let all = self.stats.since(earlier.stats);
         let sent_4xx = servers.iter().map(|(_, server)| server.status_4xx).sum();
         let sent_5xx = servers.iter().map(|(_, server)| server.status_5xx).sum();
         let given_up = all
             .status_4xx
             .saturating_sub(sent_4xx)
             .min(all.client_aborts);
-        let errors = all.status_5xx + all.broken + given_up;
+        let errors = all.status_5xx + all.other_failures + given_up;
         // A server's counters may count one failure twice, so assign no more errors than the
         // backend has.
         let mut unassigned = errors.saturating_sub(sent_5xx);
         for (instance, server) in servers {
-            let failed = unassigned.min(server.broken + server.client_aborts.min(given_up));
+            let failed = unassigned.min(server.other_failures + server.client_aborts.min(given_up));
             unassigned -= failed;
             let server_errors = server.status_5xx + failed;
             if let Some(instance) = instance.filter(|_| server.total > 0 || server_errors > 0) {
@@ -140,7 +142,7 @@ impl Counts {
     }
 }
 
-impl Default for Ledger {
+impl Default for CallTracker {
     fn default() -> Self {
         Self {
             process: None,
@@ -153,27 +155,27 @@ impl Default for Ledger {
     }
 }
 
-impl Ledger {
+impl CallTracker {
     pub(super) fn has_reader(&self) -> bool {
         self.process.is_some()
     }
 
     /// Whether the last reading was of this process. In a container, a new process may have the ID of the last one.
-    pub(super) fn is_of(&self, (pid, uptime): (u32, Duration)) -> bool {
+    pub(super) fn is_same_process(&self, (pid, uptime): (u32, Duration)) -> bool {
         self.process
             .is_some_and(|(known, earlier)| known == pid && earlier <= uptime)
     }
 
     /// Records a reading that started at `began`. If `is_partial`, the proxies that it omits have
     /// no service and no new calls.
-    pub(super) fn enter(
+    pub(super) fn record_reading(
         &mut self,
         process: (u32, Duration),
         began: Instant,
-        proxies: HashMap<String, Counts>,
+        proxies: HashMap<String, ProxyCounts>,
         is_partial: bool,
     ) {
-        let is_same = self.is_of(process);
+        let is_same = self.is_same_process(process);
         // Do not report the counts of an older process, such as a replaced one that still responds:
         // they may be arbitrarily old.
         let is_recent = is_same || process.1 <= self.read_at.elapsed();
@@ -211,7 +213,7 @@ impl Ledger {
             .retain(|_, calls| calls.total > 0 || calls.errors > 0 || calls.open > 0);
     }
 
-    pub(super) fn take(&mut self) -> Readout {
+    pub(super) fn take(&mut self) -> CallSample {
         let calls = std::mem::take(&mut self.untaken).into_iter();
         let instances = std::mem::take(&mut self.untaken_instances).into_iter();
         let instances = instances.map(|(name, (total, errors))| InstanceCalls {
@@ -220,7 +222,7 @@ impl Ledger {
             errors,
             ..InstanceCalls::default()
         });
-        Readout {
+        CallSample {
             calls: calls
                 .map(|(service, calls)| Calls { service, ..calls })
                 .collect(),
@@ -230,15 +232,15 @@ impl Ledger {
 }
 
 /// Returns the kinds of errors that this HAProxy version cannot observe in a backend.
-fn unseen(backend: &str, unit: Unit, version: (u32, u32)) -> Unseen {
+fn unobservable_errors(backend: &str, unit: Unit, version: (u32, u32)) -> UndetectableErrors {
     let is_grpc_pool = backend
         .strip_prefix('g')
         .is_some_and(|number| number.parse::<u16>().is_ok());
     match unit {
-        Unit::Connections => Unseen::HAPROXY_CONTENT,
-        _ if is_grpc_pool || backend.starts_with("grpc-") => Unseen::HAPROXY_GRPC,
-        _ if version < ABORTS_ON_CLOSE => Unseen::HAPROXY_ABORTS,
-        Unit::Requests => Unseen::NONE,
+        Unit::Connections => UndetectableErrors::HAPROXY_CONTENT,
+        _ if is_grpc_pool || backend.starts_with("grpc-") => UndetectableErrors::HAPROXY_GRPC,
+        _ if version < ABORTS_ON_CLOSE => UndetectableErrors::HAPROXY_ABORTS,
+        Unit::Requests => UndetectableErrors::NONE,
     }
 }
 
@@ -248,36 +250,37 @@ pub(super) fn parse<'a>(
     table: &str,
     version: (u32, u32),
     route_of: &dyn Fn(&str) -> Option<&'a Route>,
-) -> HashMap<String, Counts> {
-    let mut proxies = HashMap::<_, Counts>::new();
-    for row in Table::new(table).rows() {
+) -> HashMap<String, ProxyCounts> {
+    let mut proxies = HashMap::<_, ProxyCounts>::new();
+    for row in StatTable::new(table).rows() {
         let (name, part) = (row.text("pxname"), row.text("svname"));
-        let (route, figures) = (route_of(name), Figures::of(&row));
+        let (route, figures) = (route_of(name), CallStats::from_row(&row));
         let counts = proxies
             .entry((part != "FRONTEND", name.to_owned()))
             .or_default();
         if !matches!(part, "FRONTEND" | "BACKEND") {
             let place = route.zip(row.text("addr").parse().ok());
-            let instance = place.and_then(|(route, address)| InstanceName::at(route, address));
+            let instance =
+                place.and_then(|(route, address)| InstanceName::at_address(route, address));
             counts.servers.insert(part.to_owned(), (instance, figures));
             continue;
         }
         counts.service = route.map(|route| route.service.clone());
-        counts.figures = figures;
+        counts.stats = figures;
         if row.text("mode") == "http" {
             counts.unit = Unit::Requests;
         }
         if part == "BACKEND" {
             counts.open = row.number("scur");
-            counts.unseen = unseen(name, counts.unit, version);
+            counts.unseen = unobservable_errors(name, counts.unit, version);
         }
     }
     let with_backend = proxies.keys().filter(|(is_backend, _)| *is_backend);
     let with_backend: HashSet<u16> = with_backend
-        .filter_map(|(_, name)| named_port(name))
+        .filter_map(|(_, name)| port_from_name(name))
         .collect();
     let is_counted = |is_backend: bool, name: &str| {
-        is_backend || named_port(name).is_some_and(|port| !with_backend.contains(&port))
+        is_backend || port_from_name(name).is_some_and(|port| !with_backend.contains(&port))
     };
     let counted = proxies.into_iter();
     let counted = counted.filter(|((is_backend, name), _)| is_counted(*is_backend, name));
@@ -295,7 +298,7 @@ mod tests {
 
     /// Enters a complete reading, and returns service, total, errors and open connections.
     fn read(
-        ledger: &mut Ledger,
+        ledger: &mut CallTracker,
         (pid, uptime_secs): (u32, u64),
         rows: &str,
         service_of: impl Fn(&str) -> Option<&str>,
@@ -305,7 +308,7 @@ mod tests {
         let routes = HashMap::<_, _>::from_iter(routes);
         let proxies = parse(&format!("{HEAD}{rows}"), (2, 6), &|proxy| routes.get(proxy));
         let process = (pid, Duration::from_secs(uptime_secs));
-        ledger.enter(process, Instant::now(), proxies, false);
+        ledger.record_reading(process, Instant::now(), proxies, false);
         let calls = ledger.take().calls.into_iter();
         let line = |calls: Calls| {
             format!(
@@ -326,7 +329,7 @@ db-5432,FRONTEND,8,9,,tcp,,0,
 db-5432,BACKEND,8,9,1,tcp,,,
 vacant-81,FRONTEND,1,1,,http,6,6,
 stats,BACKEND,0,9,0,http,0,9,";
-        let calls = read(&mut Ledger::default(), (1, 0), rows, |proxy| {
+        let calls = read(&mut CallTracker::default(), (1, 0), rows, |proxy| {
             proxy.rsplit('-').nth(1)
         });
         assert_eq!(calls, ["db 9 1 8", "vacant 6 6 0", "web 17 3 3"]);
@@ -337,8 +340,11 @@ stats,BACKEND,0,9,0,http,0,9,";
     fn client_that_gives_up_during_the_retries_is_an_error() {
         let table = "# pxname,svname,mode,stot,wretr,econ,hrsp_4xx,hrsp_other,cli_abrt\nh0,BACKEND,http,2,2,0,0,2,0";
         let web = route("web", Http, &[([10, 0, 0, 1], 80).into()]);
-        let (mut ledger, proxies) = (Ledger::default(), parse(table, (3, 4), &|_| Some(&web)));
-        ledger.enter((1, Duration::ZERO), Instant::now(), proxies, false);
+        let (mut ledger, proxies) = (
+            CallTracker::default(),
+            parse(table, (3, 4), &|_| Some(&web)),
+        );
+        ledger.record_reading((1, Duration::ZERO), Instant::now(), proxies, false);
         let calls = ledger.take().calls;
         assert_eq!((calls[0].total, calls[0].errors), (2, 2));
     }
@@ -365,22 +371,25 @@ stats,BACKEND,0,9,0,http,0,9,";
         ] {
             let table =
                 format!("{head}\nh0,a,http,10.0.0.1:80,{server}\nh0,BACKEND,http,,{backend}");
-            let (mut ledger, proxies) = (Ledger::default(), parse(&table, (3, 4), &|_| Some(&web)));
-            ledger.enter((1, Duration::ZERO), Instant::now(), proxies, false);
-            let Readout { calls, instances } = ledger.take();
+            let (mut ledger, proxies) = (
+                CallTracker::default(),
+                parse(&table, (3, 4), &|_| Some(&web)),
+            );
+            ledger.record_reading((1, Duration::ZERO), Instant::now(), proxies, false);
+            let CallSample { calls, instances } = ledger.take();
             assert_eq!((calls[0].total, calls[0].errors), (1, errors), "{case}");
             assert_eq!(
                 (instances[0].total, instances[0].errors),
                 (1, errors),
                 "{case}"
             );
-            assert_eq!(calls[0].unseen, Unseen::NONE);
+            assert_eq!(calls[0].unseen, UndetectableErrors::NONE);
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_a_new_process_counts_from_zero() {
-        let mut ledger = Ledger::default();
+        let mut ledger = CallTracker::default();
         for (process, total, expected) in [
             ((1, 900), 5000, None),
             ((1, 910), 5004, Some(4)),
@@ -401,7 +410,7 @@ stats,BACKEND,0,9,0,http,0,9,";
 
     #[test]
     fn reused_pool_does_not_carry_calls_over() {
-        let mut ledger = Ledger::default();
+        let mut ledger = CallTracker::default();
         for (service, total, expected) in [
             (Some("web"), 100, Some("web 100 0 0")),
             (None, 103, Some("web 3 0 0")),

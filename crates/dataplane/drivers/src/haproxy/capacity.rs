@@ -38,9 +38,9 @@ pub(super) struct ProcessLimits {
 
 impl ProcessLimits {
     /// Limits of the running `master`, which reloads keep, or of a process that this agent starts.
-    pub(super) fn of(master: Option<Pid>) -> Self {
+    pub(super) fn for_master(master: Option<Pid>) -> Self {
         let own = || getrlimit(Resource::Nofile).maximum;
-        let descriptors = master.and_then(descriptors_of).or_else(own);
+        let descriptors = master.and_then(descriptor_limit_of).or_else(own);
         // Use the affinity mask: HAProxy starts a thread per allowed CPU, even if a cgroup quota is
         // lower.
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
@@ -89,7 +89,7 @@ fn allowed_processors(status: &str) -> Option<u64> {
 }
 
 /// Maximum number of descriptors of a running process, from Linux's `/proc`.
-fn descriptors_of(pid: Pid) -> Option<u64> {
+fn descriptor_limit_of(pid: Pid) -> Option<u64> {
     let limits = fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
     let mut lines = limits.lines();
     let line = lines.find(|line| line.starts_with("Max open files"))?;
@@ -125,10 +125,13 @@ mod tests {
     #[test]
     fn limit_of_a_running_process_is_read() {
         let own = Pid::from_raw(std::process::id().cast_signed());
-        let (read, own_limits) = (ProcessLimits::of(own), ProcessLimits::of(None));
+        let (read, own_limits) = (
+            ProcessLimits::for_master(own),
+            ProcessLimits::for_master(None),
+        );
         assert_eq!(read.descriptors, own_limits.descriptors);
         let limit = getrlimit(Resource::Nofile).maximum;
-        assert_eq!(own.and_then(descriptors_of), limit, "not the fallback");
+        assert_eq!(own.and_then(descriptor_limit_of), limit, "not the fallback");
     }
 
     #[test]

@@ -6,9 +6,9 @@
 
 use std::{fs, path::Path, time::Duration};
 
-use sys::programs::command::{self, CommandError, Group};
+use sys::subprocess::command::{self, CommandError, ProcessGroup};
 
-use super::{HaproxyMode, error::HaproxyError, process::Process};
+use super::{HaproxyMode, error::HaproxyError, process::HaproxyProcess};
 
 /// Timeout for a command. A configuration of ten thousand servers loads in a few seconds.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -21,7 +21,7 @@ const REASON_CHARS_MAX: usize = 400;
 /// File that receives the daemon's output in runtime mode.
 const LOG_FILE: &str = "haproxy.log";
 
-impl Process {
+impl HaproxyProcess {
     /// Returns HAProxy's version, as (major, minor) and as text; `None` if the binary prints none.
     pub(super) async fn version(&self) -> Option<((u32, u32), String)> {
         let line = [self.config.binary.clone(), "-v".to_owned()];
@@ -40,12 +40,10 @@ impl Process {
         tracing::debug!(command = line.join(" "), "running");
         match command::run(line, COMMAND_TIMEOUT, &self.orphans).await {
             Ok(_) => Ok(()),
-            Err(CommandError::Start { program, cause }) => {
-                Err(HaproxyError::Program(program, cause))
-            }
+            Err(CommandError::Start { program, cause }) => Err(HaproxyError::Spawn(program, cause)),
             Err(error) => Err(HaproxyError::Command(format!(
                 "{error}: {}",
-                self.reason(error.output())
+                self.failure_reason(error.output())
             ))),
         }
     }
@@ -69,30 +67,33 @@ impl Process {
                 .args(&line[1..])
                 .stdout(log.try_clone()?)
                 .stderr(log);
-            Group::start(&mut command, &self.orphans)?
+            ProcessGroup::start(&mut command, &self.orphans)?
                 .child
                 .wait()
                 .await
         };
         let failure = match tokio::time::timeout(COMMAND_TIMEOUT, exit).await {
             Ok(Ok(status)) if status.success() => return Ok(()),
-            Ok(Ok(status)) => format!("startup failed with {status}: {}", self.logged_reason()),
-            Ok(Err(error)) => return Err(HaproxyError::Program(line[0].clone(), error)),
+            Ok(Ok(status)) => format!(
+                "startup failed with {status}: {}",
+                self.failure_reason_from_log()
+            ),
+            Ok(Err(error)) => return Err(HaproxyError::Spawn(line[0].clone(), error)),
             Err(_) => format!("startup did not finish within {COMMAND_TIMEOUT:?}"),
         };
         Err(HaproxyError::Command(failure))
     }
 
     /// Returns the reason of a failure from the daemon's output.
-    pub(super) fn logged_reason(&self) -> String {
+    pub(super) fn failure_reason_from_log(&self) -> String {
         let log = fs::read(self.config.dir.join(LOG_FILE)).unwrap_or_default();
-        self.reason(&String::from_utf8_lossy(&log))
+        self.failure_reason(&String::from_utf8_lossy(&log))
     }
 
     /// Extracts the failure reason from HAProxy's output: only the alerts, if there are any, plus a
     /// remedy for descriptor limits. Timestamps and PIDs are removed, so that a repeated failure
     /// has the same text.
-    pub(super) fn reason(&self, output: &str) -> String {
+    pub(super) fn failure_reason(&self, output: &str) -> String {
         let has_alerts = output.contains("[ALERT]");
         let messages: Vec<_> = output
             .lines()
@@ -116,14 +117,14 @@ impl Process {
 
     /// Returns a configured command with `file` in place of the configuration file's path; `None`
     /// if the command does not contain that path.
-    pub(super) fn with_file(&self, command: &str, file: &Path) -> Option<String> {
+    pub(super) fn command_with_file(&self, command: &str, file: &Path) -> Option<String> {
         let configured = self.config.config_file.to_string_lossy();
-        with_other_path(command, &configured, &file.to_string_lossy())
+        replace_path(command, &configured, &file.to_string_lossy())
     }
 }
 
 /// Replaces `path` in the command wherever it is a complete path. Returns `None` if it does not occur.
-fn with_other_path(command: &str, path: &str, other: &str) -> Option<String> {
+fn replace_path(command: &str, path: &str, other: &str) -> Option<String> {
     let is_part = |c: char| c.is_alphanumeric() || "/._-".contains(c);
     let mut text = String::with_capacity(command.len());
     let mut rest = command;
@@ -156,8 +157,8 @@ mod tests {
         let wanted = "[haproxy.main()] Cannot raise FD limit to 8223, limit is 4096.; start sidecar \
                       with a higher limit of open files (LimitNOFILE, ulimit -n), or set a lower \
                       maxconn in the template";
-        let process = Process::new(crate::haproxy::test_script::config(Path::new("")));
-        let reason = |output: &str| process.reason(output);
+        let process = HaproxyProcess::new(crate::haproxy::test_script::config(Path::new("")));
+        let reason = |output: &str| process.failure_reason(output);
         assert_eq!(reason(&output(17)), wanted);
         assert_eq!(reason(&output(18)), wanted);
         assert_eq!(reason("no such container\n"), "no such container");
@@ -165,7 +166,7 @@ mod tests {
 
     #[test]
     fn only_whole_paths_are_replaced() {
-        let exchanged = |command| with_other_path(command, "/etc/haproxy.cfg", "/etc/new");
+        let exchanged = |command| replace_path(command, "/etc/haproxy.cfg", "/etc/new");
         assert_eq!(
             exchanged("haproxy -c -f '/etc/haproxy.cfg' && true").as_deref(),
             Some("haproxy -c -f '/etc/new' && true")

@@ -21,8 +21,8 @@ use super::error::HaproxyError;
 #[derive(Debug, Clone)]
 pub(super) struct ConfigFile {
     path: PathBuf,
-    fresh: PathBuf,
-    kept: PathBuf,
+    draft_path: PathBuf,
+    backup_path: PathBuf,
 }
 
 impl ConfigFile {
@@ -36,15 +36,15 @@ impl ConfigFile {
             path.with_file_name(name)
         };
         Self {
-            fresh: beside(".sidecar-new"),
-            kept: beside(".sidecar-kept"),
+            draft_path: beside(".sidecar-new"),
+            backup_path: beside(".sidecar-kept"),
             path,
         }
     }
 
     /// Destination of [`ConfigFile::write`].
-    pub(super) fn fresh(&self) -> &Path {
-        &self.fresh
+    pub(super) fn draft_path(&self) -> &Path {
+        &self.draft_path
     }
 
     /// Current text; empty if there is no file.
@@ -60,7 +60,7 @@ impl ConfigFile {
     /// If a file system operation fails. No file is left behind.
     pub(super) fn write(&self, text: &str) -> Result<Draft, HaproxyError> {
         let write = || -> io::Result<Draft> {
-            let mut draft = Draft::create(self.fresh.clone(), DEFAULT_MODE)?;
+            let mut draft = Draft::create(self.draft_path.clone(), DEFAULT_MODE)?;
             if let Ok(metadata) = fs::metadata(&self.path) {
                 draft.set_permissions(metadata.permissions())?;
                 // Only root may change the owner. Otherwise the new file belongs to the agent's user.
@@ -69,7 +69,7 @@ impl ConfigFile {
             draft.write(text.as_bytes())?;
             Ok(draft)
         };
-        write().map_err(|cause| error("write", &self.fresh, &cause))
+        write().map_err(|cause| write_error("write", &self.draft_path, &cause))
     }
 
     /// Installs the draft and keeps a backup of the replaced file.
@@ -78,31 +78,32 @@ impl ConfigFile {
     /// If a file system operation fails. The file is then unchanged.
     pub(super) fn install(&self, draft: Draft) -> Result<(), HaproxyError> {
         if self.path.exists() {
-            let kept = self.fresh.with_extension("sidecar-copy");
+            let kept = self.draft_path.with_extension("sidecar-copy");
             // Copy under a temporary name first, so that the backup is complete or absent.
-            let copied = fs::copy(&self.path, &kept).and_then(|_| fs::rename(&kept, &self.kept));
+            let copied =
+                fs::copy(&self.path, &kept).and_then(|_| fs::rename(&kept, &self.backup_path));
             copied.map_err(|cause| {
                 let _ = fs::remove_file(&kept);
-                error("keep a copy of", &self.path, &cause)
+                write_error("keep a copy of", &self.path, &cause)
             })?;
         }
         replace(draft.path(), &self.path).map_err(|cause| {
             self.restore();
-            error("replace", &self.path, &cause)
+            write_error("replace", &self.path, &cause)
         })
     }
 
     /// Deletes the backup, because the installed text works.
     pub(super) fn confirm(&self) {
-        let _ = fs::remove_file(&self.kept);
+        let _ = fs::remove_file(&self.backup_path);
     }
 
     /// Restores the backup, if there is one. Returns whether it did.
     pub(super) fn restore(&self) -> bool {
-        if !self.kept.exists() {
+        if !self.backup_path.exists() {
             return false;
         }
-        let restored = replace(&self.kept, &self.path);
+        let restored = replace(&self.backup_path, &self.path);
         if let Err(error) = &restored {
             tracing::warn!(file = %self.path.display(), %error, "cannot restore the last valid file");
         }
@@ -110,7 +111,7 @@ impl ConfigFile {
     }
 }
 
-fn error(action: &str, path: &Path, cause: &io::Error) -> HaproxyError {
+fn write_error(action: &str, path: &Path, cause: &io::Error) -> HaproxyError {
     let path = path.display();
     HaproxyError::Step("write", format!("cannot {action} {path}: {cause}"))
 }

@@ -11,14 +11,14 @@ use tokio::{
 
 use super::{
     HaproxyConfig, HaproxyMode,
-    calls::{self, Ledger},
-    runtime::{identity, ports_of_pools},
+    calls::{self, CallTracker},
+    runtime::{ports_of_pools, read_identity},
     socket::{AdminSession, SocketError},
     stat::ProxyRoutes,
-    traffic::{self, Sums},
+    traffic::{self, ResponseTimeSums},
 };
 use proxy::{
-    calls::{Reading, Readout},
+    calls::{CallSample, ReadingContext},
     plane::Counters,
     traffic::Traffic,
 };
@@ -30,34 +30,41 @@ const RELOAD_DELAY_MAX: Duration = Duration::from_secs(1);
 /// 1,536, used or not.
 const POOLS_READ_SINGLY_MAX: usize = 64;
 /// Selects the frontends, backends and servers (types 1, 2 and 4) of all proxies.
-const PROXIES: &str = "show stat -1 7 -1";
+const SHOW_PROXY_STATS: &str = "show stat -1 7 -1";
 /// Selects all servers (type 4, ID -1) of all proxies (ID -1).
-const SERVERS: &str = "show stat -1 4 -1";
+const SHOW_SERVER_STATS: &str = "show stat -1 4 -1";
 
 /// Reader of the counters.
 #[derive(Debug, Default)]
 pub(super) struct HaproxyCounters {
     socket: PathBuf,
     has_pools: bool,
-    ledger: Mutex<Ledger>,
-    sums: Mutex<Sums>,
+    ledger: Mutex<CallTracker>,
+    sums: Mutex<ResponseTimeSums>,
 }
 
 impl Counters for HaproxyCounters {
-    fn count<'a>(&'a self, routes: &'a Routes, traffic: &'a mut Traffic) -> BoxFuture<'a, ()> {
+    fn add_traffic<'a>(
+        &'a self,
+        routes: &'a Routes,
+        traffic: &'a mut Traffic,
+    ) -> BoxFuture<'a, ()> {
         Box::pin(async {
             if let Err(error) = self.read_traffic(routes, traffic).await {
-                traffic.trouble = Some(error.to_string());
+                traffic.error = Some(error.to_string());
             }
         })
     }
 
-    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Readout, String>> {
+    fn take_calls<'a>(
+        &'a self,
+        reading: ReadingContext<'a>,
+    ) -> BoxFuture<'a, Result<CallSample, String>> {
         Box::pin(async move {
             let ledger = &mut *self.ledger.lock().await;
             match timeout(READ_TIMEOUT, self.read_calls(ledger, reading.routes)).await {
                 Ok(Ok(())) => Ok(ledger.take()),
-                Ok(Err(error)) if error.is_absence() && !self.has_pools => Err(format!(
+                Ok(Err(error)) if error.is_not_listening() && !self.has_pools => Err(format!(
                     "HAProxy does not run, or its configuration has no admin socket: stats socket {}",
                     self.socket.display()
                 )),
@@ -78,7 +85,7 @@ impl HaproxyCounters {
     }
 
     /// Saves the call counts of a process that is about to be replaced, if anyone reads them.
-    pub(super) async fn collect(&self, routes: &Routes) {
+    pub(super) async fn save_before_reload(&self, routes: &Routes) {
         let collecting = async {
             let ledger = &mut *self.ledger.lock().await;
             if ledger.has_reader() {
@@ -103,36 +110,40 @@ impl HaproxyCounters {
 
     async fn read_traffic(&self, routes: &Routes, sum: &mut Traffic) -> Result<(), SocketError> {
         let mut session = AdminSession::open(&self.socket).await?;
-        let table = session.send(SERVERS).await?;
+        let table = session.send(SHOW_SERVER_STATS).await?;
         let routes = self.read_routes(&mut session, routes).await?;
         let sums = &mut *self.sums.lock().await;
-        traffic::count(&table, |proxy| Some(routes.of(proxy)?.0), sums, sum);
+        traffic::count(&table, |proxy| Some(routes.route_for(proxy)?.0), sums, sum);
         Ok(())
     }
 
     /// Reads the call counters into `ledger`. Cancel safe, as it changes the ledger only after the
     /// last response.
-    async fn read_calls(&self, ledger: &mut Ledger, routes: &Routes) -> Result<(), SocketError> {
+    async fn read_calls(
+        &self,
+        ledger: &mut CallTracker,
+        routes: &Routes,
+    ) -> Result<(), SocketError> {
         let began = Instant::now();
         let mut session = AdminSession::open(&self.socket).await?;
-        let worker = identity(&mut session).await?;
+        let worker = read_identity(&mut session).await?;
         let process = (worker.pid, worker.uptime);
         let routes = self.read_routes(&mut session, routes).await?;
         let is_few = self.has_pools && routes.pools.len() <= POOLS_READ_SINGLY_MAX;
-        let is_partial = is_few && ledger.is_of(process) && ledger.pools == routes.pools;
+        let is_partial = is_few && ledger.is_same_process(process) && ledger.pools == routes.pools;
         let mut tables = Vec::new();
         if is_partial {
             for pool in routes.pools.keys() {
                 tables.push(session.send(&format!("show stat {pool} 6 -1")).await?);
             }
         } else {
-            tables.push(session.send(PROXIES).await?);
+            tables.push(session.send(SHOW_PROXY_STATS).await?);
         }
-        let route_of = |proxy: &str| Some(routes.of(proxy)?.1);
+        let route_of = |proxy: &str| Some(routes.route_for(proxy)?.1);
         let proxies = tables
             .iter()
             .flat_map(|table| calls::parse(table, worker.version, &route_of));
-        ledger.enter(process, began, proxies.collect(), is_partial);
+        ledger.record_reading(process, began, proxies.collect(), is_partial);
         ledger.pools = routes.pools;
         Ok(())
     }
@@ -150,7 +161,7 @@ mod tests {
             socket: dir.path().join("haproxy_stats.sock"),
             ..HaproxyCounters::default()
         };
-        let reading = Reading {
+        let reading = ReadingContext {
             routes: &Routes::default(),
             has_host_network: false,
         };

@@ -4,7 +4,7 @@ use std::{io, net::IpAddr, path::PathBuf};
 
 use net::bind_address;
 use problem::Problem;
-use sys::text::some_of;
+use sys::text::format_list;
 use tokio::time::Instant;
 
 use super::socket::SocketError;
@@ -21,7 +21,7 @@ pub(super) enum HaproxyError {
     Files(PathBuf, io::Error),
     /// HAProxy serves the newest routes, but its startup files could not be updated.
     #[error(transparent)]
-    Unsaved(Box<Self>),
+    StartFilesOutdated(Box<Self>),
     /// This step of classic mode has failed. The file and HAProxy are unchanged.
     #[error("{0}: {1}")]
     Step(&'static str, String),
@@ -30,25 +30,25 @@ pub(super) enum HaproxyError {
         "the HAProxy at {0} was not started by sidecar (its description is {1:?}): leaving it \
          unchanged"
     )]
-    Foreign(String, String),
+    Unmanaged(String, String),
     /// HAProxy runs, but its socket has no listener. It is replaced if this persists.
     #[error("HAProxy runs, but {0}")]
     Unreachable(SocketError),
     /// HAProxy exited too often, or before its first response. The restart waits for a backoff.
     #[error("HAProxy has exited again, restarting it after a pause")]
-    Pausing,
+    RestartBackoff,
     /// The address is not assigned to this host. The next check may find it.
     #[error("cannot open a port on {0}: {1}")]
     Address(IpAddr, io::Error),
     /// The HAProxy binary cannot be executed.
     #[error("{0} cannot be started: {1}")]
-    Program(String, io::Error),
+    Spawn(String, io::Error),
     /// A verification, start or reload has failed for this reason. A HAProxy that ran before keeps running.
     #[error("an HAProxy command failed: {0}")]
     Command(String),
     /// HAProxy is too old to be controlled over its socket.
     #[error("runtime mode needs HAProxy 2.6 or later, and {0} is version {1}")]
-    Version(String, String),
+    UnsupportedVersion(String, String),
     /// The master kept its worker, because the new one failed for this reason.
     #[error("HAProxy refused a reload and keeps its previous configuration: {0}")]
     Reload(String),
@@ -57,27 +57,27 @@ pub(super) enum HaproxyError {
     Master(SocketError),
     /// HAProxy was started, but did not respond with the expected configuration in time.
     #[error("HAProxy was started and does not answer: {0}")]
-    Late(String),
+    NotResponding(String),
     /// The admin socket gave no usable response.
     #[error(transparent)]
     Socket(#[from] SocketError),
     /// HAProxy rejected a command, or reported a success that had no effect.
     #[error("HAProxy did not apply {0}")]
-    Refused(String),
+    CommandRejected(String),
     /// HAProxy cannot listen on these ServicePorts.
     #[error(
         "ServicePorts {} cannot be opened: another program listens there, or the file descriptors \
          have run out",
         named(.0)
     )]
-    Ports(Vec<u16>),
+    PortsUnavailable(Vec<u16>),
     /// These ServicePorts have no pool: all pools are in use, and the maximum is reached.
     #[error(
         "ServicePorts {} are not served: all pools of their mode are in use, and \
          SIDECAR_HAPROXY_POOLS allows no more",
         named(.0)
     )]
-    Pools(Vec<u16>),
+    PoolsExhausted(Vec<u16>),
     /// The next start or reload is not due before this time. The status stays unchanged.
     #[error("an HAProxy reload is pending")]
     Deferred(Instant),
@@ -91,18 +91,18 @@ impl HaproxyError {
         );
         let problem = problem.because(self);
         match self {
-            Self::Program(name, _) => missing_program(problem, name),
-            Self::Version(..) => problem
+            Self::Spawn(name, _) => missing_binary(problem, name),
+            Self::UnsupportedVersion(..) => problem
                 .fix("install a newer HAProxy, or use classic mode")
                 .run("SIDECAR_HAPROXY_MODE=classic"),
             Self::Address(ip, _) => problem
                 .fix("add the address to a network interface")
-                .run(bind_address::missing(*ip).command),
-            Self::Locked(_) | Self::Foreign(..) | Self::Files(..) | Self::Unsaved(_) => problem
+                .run(bind_address::missing_address_problem(*ip).command),
+            Self::Locked(_) | Self::Unmanaged(..) | Self::Files(..) | Self::StartFilesOutdated(_) => problem
                 .fix("set SIDECAR_HAPROXY_DIR to a writable directory that only this agent uses"),
-            Self::Ports(_) => problem.fix("stop that program, or use other ServicePorts"),
-            Self::Pools(_) => problem.fix("raise SIDECAR_HAPROXY_POOLS"),
-            Self::Pausing => problem.fix("read haproxy.log in SIDECAR_HAPROXY_DIR"),
+            Self::PortsUnavailable(_) => problem.fix("stop that program, or use other ServicePorts"),
+            Self::PoolsExhausted(_) => problem.fix("raise SIDECAR_HAPROXY_POOLS"),
+            Self::RestartBackoff => problem.fix("read haproxy.log in SIDECAR_HAPROXY_DIR"),
             Self::Step(..) | Self::Command(_) | Self::Reload(_) => problem.fix(
                 "correct the template, command or limit named in the error; a new limit of open files applies only after HAProxy restarts",
             ),
@@ -115,19 +115,19 @@ impl HaproxyError {
     pub(super) fn step(&self) -> &'static str {
         match self {
             Self::Locked(_) => "lock",
-            Self::Files(..) | Self::Unsaved(_) => "files",
+            Self::Files(..) | Self::StartFilesOutdated(_) => "files",
             Self::Step(step, _) => step,
-            Self::Foreign(..) | Self::Unreachable(_) | Self::Socket(_) => "socket",
-            Self::Refused(_) => "command",
-            Self::Ports(_) => "ports",
-            Self::Pools(_) => "pools",
+            Self::Unmanaged(..) | Self::Unreachable(_) | Self::Socket(_) => "socket",
+            Self::CommandRejected(_) => "command",
+            Self::PortsUnavailable(_) => "ports",
+            Self::PoolsExhausted(_) => "pools",
             _ => "start",
         }
     }
 }
 
 /// Adds the remedy for a HAProxy binary `name` that cannot be executed.
-pub fn missing_program(problem: Problem, name: &str) -> Problem {
+pub fn missing_binary(problem: Problem, name: &str) -> Problem {
     match name {
         "haproxy" => problem
             .fix("set SIDECAR_HAPROXY_BINARY to HAProxy's path, or install HAProxy")
@@ -139,5 +139,5 @@ pub fn missing_program(problem: Problem, name: &str) -> Problem {
 }
 
 fn named(ports: &[u16]) -> String {
-    some_of(ports)
+    format_list(ports)
 }

@@ -114,34 +114,34 @@ struct RoutedInstance {
 }
 
 /// Routed instances by host and ID.
-type Routed<'a> = BTreeMap<(&'a str, &'a str), RoutedInstance>;
+type RoutedInstances<'a> = BTreeMap<(&'a str, &'a str), RoutedInstance>;
 
 impl TemplateCatalog {
     /// Combines a snapshot with the routes of the same snapshot.
-    pub(super) fn of(snapshot: &Snapshot, routes: &Routes) -> Self {
-        let routed = routed(routes);
+    pub(super) fn new(snapshot: &Snapshot, routes: &Routes) -> Self {
+        let routed = routed_instances(routes);
         let vacant = routes.by_port.iter().filter(|(_, route)| route.is_vacant());
         let mut catalog = Self {
             vacant: vacant
-                .map(|(port, route)| (*port, harmless(&route.service)))
+                .map(|(port, route)| (*port, sanitize_token(&route.service)))
                 .collect(),
             ..Self::default()
         };
         let mut names: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
         let silent = snapshot.silent_instances();
-        let awaited = silent.filter(|record| !find(&routed, record).addresses.is_empty());
+        let awaited = silent.filter(|record| !find_routed(&routed, record).addresses.is_empty());
         for service in snapshot.services().chain(awaited) {
             if service.is_alive() && service.public_ports().next().is_some() {
                 names.entry(&service.name).or_default().push(service);
             }
         }
         for (name, records) in names {
-            let harmless = harmless(name);
+            let harmless = sanitize_token(name);
             if catalog.services.contains_key(&harmless) {
                 for record in records {
                     catalog.omit(record, OmissionReason::SameService(harmless.clone()));
                 }
-            } else if let Some(service) = catalog.service(&records, &routed) {
+            } else if let Some(service) = catalog.build_service(&records, &routed) {
                 catalog.services.insert(harmless, service);
             }
         }
@@ -149,23 +149,23 @@ impl TemplateCatalog {
         catalog
     }
 
-    fn service(
+    fn build_service(
         &mut self,
         records: &[&Arc<Service>],
-        routed: &Routed<'_>,
+        routed: &RoutedInstances<'_>,
     ) -> Option<TemplateService> {
         // An unrouted instance is the reference for its service only if no instance is routed.
         let seniority = |record: &Arc<Service>| {
             let key = (record.hostname.clone(), record.id.clone());
-            let is_unrouted = find(routed, record).addresses.is_empty();
+            let is_unrouted = find_routed(routed, record).addresses.is_empty();
             (is_unrouted, record.created, key)
         };
         let reference = records.iter().min_by_key(|record| seniority(record))?;
-        let wanted = find(routed, reference).addresses.keys();
+        let wanted = find_routed(routed, reference).addresses.keys();
         let wanted: Vec<u16> = wanted.copied().collect();
         let mut fitting = Vec::new();
         for record in records {
-            let routed = find(routed, record);
+            let routed = find_routed(routed, record);
             if record.mode().is_none() {
                 self.omit(
                     record,
@@ -223,8 +223,8 @@ impl TemplateCatalog {
     }
 }
 
-fn routed(routes: &Routes) -> Routed<'_> {
-    let mut routed = Routed::new();
+fn routed_instances(routes: &Routes) -> RoutedInstances<'_> {
+    let mut routed = RoutedInstances::new();
     for (port, route) in &routes.by_port {
         for (number, endpoint) in route.instances().enumerate() {
             let instance = (endpoint.hostname.as_str(), endpoint.id.as_str());
@@ -239,7 +239,7 @@ fn routed(routes: &Routes) -> Routed<'_> {
     routed
 }
 
-fn find<'r>(routed: &'r Routed<'r>, record: &'r Service) -> &'r RoutedInstance {
+fn find_routed<'r>(routed: &'r RoutedInstances<'r>, record: &'r Service) -> &'r RoutedInstance {
     static NONE: RoutedInstance = RoutedInstance {
         addresses: BTreeMap::new(),
         weight: None,
@@ -252,15 +252,15 @@ fn find<'r>(routed: &'r Routed<'r>, record: &'r Service) -> &'r RoutedInstance {
 /// template.
 fn sanitized_record(record: &Service) -> Service {
     let mut record = record.clone();
-    record.name = harmless(&record.name);
-    record.image = harmless(&record.image);
-    record.hostname = word(&record.hostname);
-    record.id = word(&record.id);
+    record.name = sanitize_token(&record.name);
+    record.image = sanitize_token(&record.image);
+    record.hostname = sanitize_server_name(&record.hostname);
+    record.id = sanitize_server_name(&record.id);
     if let Some(ports) = &mut record.ports {
         ports.retain(|port| !port.is_private());
     }
     for port in record.ports.iter_mut().flatten() {
-        port.kind = word(&port.kind);
+        port.kind = sanitize_server_name(&port.kind);
         if Service::address_of(port).is_none() {
             port.ip.clear();
         }
@@ -269,13 +269,13 @@ fn sanitized_record(record: &Service) -> Service {
 }
 
 /// Replaces white space, and characters that quote, end or expand text in HAProxy's configuration.
-fn harmless(text: &str) -> String {
+fn sanitize_token(text: &str) -> String {
     let is_harmful = |c: char| c.is_whitespace() || c.is_control() || r##""'\#$"##.contains(c);
     text.replace(is_harmful, "-")
 }
 
 /// Replaces characters that HAProxy does not accept in a server name.
-fn word(text: &str) -> String {
+fn sanitize_server_name(text: &str) -> String {
     text.replace(
         |c: char| !c.is_ascii_alphanumeric() && !"-_.:".contains(c),
         "-",

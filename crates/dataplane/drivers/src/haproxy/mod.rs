@@ -3,7 +3,7 @@
 //!
 //! `plane`, `reconciliation`, `process`, `signals`, `capacity`, `socket`, `command` and `error`
 //! serve both modes, which differ in how a change reaches HAProxy:
-//! - `config_mode`: a configuration file rendered from a template (Go's template language, Go
+//! - `classic_mode`: a configuration file rendered from a template (Go's template language, Go
 //!   Sidecar's functions), verified, installed and applied by a reload;
 //! - `runtime`: a fixed configuration, and changes over the admin socket.
 //!
@@ -19,9 +19,9 @@
 
 mod calls;
 mod capacity;
+mod classic_mode;
 mod command;
 mod config_file;
-mod config_mode;
 mod counters;
 mod error;
 mod instances;
@@ -45,7 +45,7 @@ use std::{
 };
 
 pub use self::{
-    error::missing_program,
+    error::missing_binary,
     plane::HaproxyPlane,
     settings::{HaproxyConfig, HaproxyMode, HaproxyPools},
 };
@@ -56,7 +56,7 @@ use routes::{Endpoint, Routes};
 /// Removes the ports at which HAProxy must not listen, and instances that announce their own ServicePort on the bind
 /// address, because HAProxy would connect to itself until it runs out of connections. A route with no other instances is
 /// removed.
-fn without_itself(routes: &Routes, bind: IpAddr) -> Routes {
+fn without_self_loops(routes: &Routes, bind: IpAddr) -> Routes {
     let mut usable = routes.clone();
     for (port, route) in &routes.by_port {
         let is_other =
@@ -115,15 +115,15 @@ mod tests {
         ]);
         let left = routes(&[(80, &["10.0.0.1:80"]), (82, &["192.168.168.168:80"])]);
         let bind = "192.168.168.168".parse().expect("an address");
-        assert_eq!(without_itself(&own, bind), left);
-        assert_eq!(without_itself(&left, bind), left);
+        assert_eq!(without_self_loops(&own, bind), left);
+        assert_eq!(without_self_loops(&left, bind), left);
         // Once the self-referencing endpoint is removed, the reserve takes over.
         let mut own = routes(&[(80, &["192.168.168.168:80", "10.0.0.1:80"])]);
         let mut route = (*own.by_port[&80]).clone();
         route.reserve = route.endpoints.split_off(1);
         own.by_port.insert(80, route.into());
         assert_eq!(
-            without_itself(&own, bind),
+            without_self_loops(&own, bind),
             routes(&[(80, &["10.0.0.1:80"])])
         );
     }

@@ -8,21 +8,23 @@ use tokio::{task::JoinSet, time::Instant};
 
 use super::{
     HaproxyConfig, HaproxyMode, HaproxyStatus, State,
-    config_mode::ClassicMode,
+    classic_mode::ClassicMode,
     counters::HaproxyCounters,
     error::HaproxyError,
-    process::Process,
-    reconciliation::{Haproxy, Scope},
+    process::HaproxyProcess,
+    reconciliation::{HaproxyContext, ReconcileScope},
     runtime::{RuntimeMode, needed_by_containers},
     signals, syslog,
 };
-use proxy::plane::{Counters, Detail, NextCheck, Plane, Planes, Report, Schedule, Served};
+use proxy::plane::{
+    Counters, NextCheck, Plane, PlaneDetail, Planes, Report, Schedule, ServedRoutes,
+};
 use sys::backoff::Backoff;
 
 /// Interval between searches for a syslog receiver.
 const SYSLOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum backoff before a failed step of classic mode is retried. Each attempt runs commands.
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Time for HAProxy's connections to drain when its container stops, the same as for the built-in
 /// proxy.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,7 +33,7 @@ const DRAIN_INTERVAL: Duration = Duration::from_millis(20);
 /// The HAProxy data plane.
 #[derive(Debug)]
 pub struct HaproxyPlane {
-    haproxy: Haproxy,
+    haproxy: HaproxyContext,
     mode: Mode,
     view: Option<Arc<View>>,
     syslog_due: Instant,
@@ -48,7 +50,7 @@ enum Mode {
 impl HaproxyPlane {
     /// Creates the data plane for the address `bind`. The `reserved` ports are those of this process itself.
     pub fn new(config: HaproxyConfig, bind: IpAddr, reserved: Vec<u16>, planes: &Planes) -> Self {
-        let process = Process::new(config);
+        let process = HaproxyProcess::new(config);
         let config = &process.config;
         let mut tasks = JoinSet::new();
         sys::task::spawn_in(
@@ -74,12 +76,12 @@ impl HaproxyPlane {
         missing_capability.set(signals::missing_capability(config));
         let counters = Arc::new(HaproxyCounters::new(config));
         Self {
-            haproxy: Haproxy {
+            haproxy: HaproxyContext {
                 process,
                 bind,
                 has_syslog: true,
                 status,
-                served: Served::default(),
+                served: ServedRoutes::default(),
                 counters,
             },
             mode,
@@ -90,14 +92,14 @@ impl HaproxyPlane {
         }
     }
 
-    async fn reconcile(&mut self, mut scope: Scope) -> NextCheck {
+    async fn reconcile(&mut self, mut scope: ReconcileScope) -> NextCheck {
         let (view, haproxy) = (self.view.as_ref()?, &mut self.haproxy);
         if self.syslog_due <= Instant::now() {
             self.syslog_due = Instant::now() + SYSLOG_INTERVAL;
             let search = sys::task::spawn_blocking(syslog::has_receiver);
             let has_syslog = search.await.unwrap_or(true);
             if std::mem::replace(&mut haproxy.has_syslog, has_syslog) != has_syslog {
-                scope = Scope::Change;
+                scope = ReconcileScope::Change;
             }
         }
         let outcome = match &mut self.mode {
@@ -107,7 +109,7 @@ impl HaproxyPlane {
         let status = &mut haproxy.status;
         status.state = match &outcome {
             Err(HaproxyError::Deferred(due)) => return Some(*due),
-            Ok(()) | Err(HaproxyError::Unsaved(_)) => State::Applied,
+            Ok(()) | Err(HaproxyError::StartFilesOutdated(_)) => State::Applied,
             Err(_) => State::Failed,
         };
         if let Err(error) = &outcome {
@@ -132,11 +134,11 @@ impl Plane for HaproxyPlane {
         if self.view.replace(view.clone()).is_some_and(is_same) {
             return None;
         }
-        self.reconcile(Scope::Change).await
+        self.reconcile(ReconcileScope::Change).await
     }
 
     async fn check(&mut self) -> NextCheck {
-        self.reconcile(Scope::Whole).await
+        self.reconcile(ReconcileScope::Whole).await
     }
 
     async fn end(self, leaving: bool) {
@@ -149,7 +151,7 @@ impl Plane for HaproxyPlane {
         match self.mode {
             Mode::Runtime(mut mode) => mode.end(process, leaving),
             Mode::Classic(_) if is_last_chance => {
-                process.pids().into_iter().for_each(signals::finish);
+                process.pids().into_iter().for_each(signals::soft_stop);
             }
             Mode::Classic(_) => {}
         }
@@ -162,8 +164,8 @@ impl Plane for HaproxyPlane {
     fn report(&self) -> Report {
         Report {
             served: Some(self.haproxy.served.clone()),
-            trouble: self.haproxy.status.problem.clone(),
-            detail: Detail::Haproxy(Arc::new(self.haproxy.status.clone())),
+            error: self.haproxy.status.problem.clone(),
+            detail: PlaneDetail::Haproxy(Arc::new(self.haproxy.status.clone())),
         }
     }
 
@@ -174,7 +176,7 @@ impl Plane for HaproxyPlane {
     fn schedule(&self) -> Schedule {
         let mut schedule = Schedule::default();
         if let Mode::Classic(_) = self.mode {
-            schedule.retries = Backoff::new(schedule.interval, RETRY_PAUSE_MAX);
+            schedule.retries = Backoff::new(schedule.interval, RETRY_BACKOFF_MAX);
             // In classic mode HAProxy keeps running without an agent, so do not remove this host's
             // instances when the agent leaves.
             schedule.follows_departure = false;

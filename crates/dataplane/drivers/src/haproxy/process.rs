@@ -7,9 +7,9 @@
 use std::{fs, path::Path, sync::Arc};
 
 use rustix::process::Pid;
-use sys::programs::reaper::ProcessReaper;
+use sys::subprocess::reaper::ProcessReaper;
 
-use super::{HaproxyConfig, HaproxyMode, error::HaproxyError, signals::UnreachableWorkers};
+use super::{HaproxyConfig, HaproxyMode, error::HaproxyError, signals::UnsignallableWorkers};
 
 /// Configuration file of runtime mode, in its directory.
 pub(crate) const RUNTIME_FILE: &str = "current/haproxy.cfg";
@@ -18,12 +18,12 @@ const PID_FILE_BYTES_MAX: u64 = 64 * 1024;
 
 /// Finds, verifies and starts the HAProxy processes of one configuration.
 #[derive(Debug, Clone)]
-pub(crate) struct Process {
+pub(crate) struct HaproxyProcess {
     pub(crate) config: Arc<HaproxyConfig>,
     pub(super) orphans: ProcessReaper,
 }
 
-impl Process {
+impl HaproxyProcess {
     pub(crate) fn new(mut config: HaproxyConfig) -> Self {
         if config.mode == HaproxyMode::Runtime {
             // Make the path absolute, as HAProxy has a different working directory.
@@ -46,7 +46,7 @@ impl Process {
     pub(crate) fn pids(&self) -> Vec<Pid> {
         let mut pids = read_pids(&self.config.pid_file);
         pids.retain(|pid| {
-            let arguments = arguments(*pid);
+            let arguments = command_line_of(*pid);
             let (is_ours, has_exited) = (self.is_ours(*pid, &arguments), arguments.is_empty());
             if is_ours || has_exited {
                 // PID 1 of a container inherits every HAProxy and has to reap it. A daemon leads a group with its workers.
@@ -66,7 +66,7 @@ impl Process {
     fn is_ours(&self, pid: Pid, arguments: &[String]) -> bool {
         let config = &self.config;
         if config.mode == HaproxyMode::Runtime {
-            return option(arguments, "-C") == Some(&config.dir);
+            return option_path(arguments, "-C") == Some(&config.dir);
         }
         let mut paths = arguments.iter().map(Path::new);
         paths.any(|path| path == config.config_file || path == config.pid_file)
@@ -78,7 +78,7 @@ impl Process {
         match &self.config.verify_command {
             Some(command) => {
                 let command = self
-                    .with_file(command, file)
+                    .command_with_file(command, file)
                     .unwrap_or_else(|| command.clone());
                 self.run_in_shell(&command).await
             }
@@ -101,12 +101,12 @@ impl Process {
             line.push("-sf".to_owned());
             line.extend(running.iter().map(ToString::to_string));
         }
-        let replaced = UnreachableWorkers::of(&running);
+        let replaced = UnsignallableWorkers::find(&running);
         match config.mode {
             HaproxyMode::Classic => self.run(&line).await?,
             HaproxyMode::Runtime => self.run_with_log(&line).await?,
         }
-        replaced.finish();
+        replaced.soft_stop();
         Ok(())
     }
 
@@ -127,13 +127,13 @@ pub(crate) fn read_pids(pid_file: &Path) -> Vec<Pid> {
 }
 
 /// Returns the command line of a process; empty if it has exited.
-pub(crate) fn arguments(pid: Pid) -> Vec<String> {
+pub(crate) fn command_line_of(pid: Pid) -> Vec<String> {
     let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     line.split_terminator('\0').map(str::to_owned).collect()
 }
 
 /// Returns the path that follows an option.
-pub(crate) fn option<'a>(arguments: &'a [String], name: &str) -> Option<&'a Path> {
+pub(crate) fn option_path<'a>(arguments: &'a [String], name: &str) -> Option<&'a Path> {
     let index = arguments.iter().position(|argument| argument == name)?;
     arguments.get(index + 1).map(Path::new)
 }
@@ -193,8 +193,8 @@ mod tests {
             id
         }
 
-        fn process(&self) -> Process {
-            Process::new(HaproxyConfig {
+        fn process(&self) -> HaproxyProcess {
+            HaproxyProcess::new(HaproxyConfig {
                 config_file: "/etc/a.cfg".into(),
                 ..test_script::config(self.dir.path())
             })

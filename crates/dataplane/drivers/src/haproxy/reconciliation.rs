@@ -2,23 +2,23 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use super::{HaproxyStatus, counters::HaproxyCounters, process::Process};
-use proxy::plane::Served;
+use super::{HaproxyStatus, counters::HaproxyCounters, process::HaproxyProcess};
+use proxy::plane::ServedRoutes;
 
 /// State of HAProxy that a mode works on.
 #[derive(Debug)]
-pub(super) struct Haproxy {
-    pub(super) process: Process,
+pub(super) struct HaproxyContext {
+    pub(super) process: HaproxyProcess,
     pub(super) bind: IpAddr,
     pub(super) has_syslog: bool,
     pub(super) status: HaproxyStatus,
-    pub(super) served: Served,
+    pub(super) served: ServedRoutes,
     pub(super) counters: Arc<HaproxyCounters>,
 }
 
 /// Scope of a reconciliation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Scope {
+pub(super) enum ReconcileScope {
     /// Apply a changed view.
     Change,
     /// Check and repair HAProxy's whole state.

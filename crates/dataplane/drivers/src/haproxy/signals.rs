@@ -13,8 +13,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::HaproxyConfig;
 
 /// Makes a HAProxy close its ports and exit after its last connection.
-pub(crate) fn finish(pid: Pid) {
-    let workers = UnreachableWorkers::of(&[pid]);
+pub(crate) fn soft_stop(pid: Pid) {
+    let workers = UnsignallableWorkers::find(&[pid]);
     match kill_process(pid, Signal::USR1) {
         Err(error) if !workers.0.iter().any(|worker| worker.pid == pid) => {
             warn_of_failure(pid, &error.into());
@@ -23,7 +23,7 @@ pub(crate) fn finish(pid: Pid) {
             tracing::info!(%pid, "HAProxy accepts no more connections and exits after the last one");
         }
     }
-    workers.finish();
+    workers.soft_stop();
 }
 
 fn warn_of_failure(pid: Pid, error: &io::Error) {
@@ -42,7 +42,7 @@ pub(super) fn missing_capability(config: &HaproxyConfig) -> Option<Problem> {
 
 /// The running workers that HAProxy itself cannot signal. Usually there are none.
 #[derive(Debug)]
-pub(super) struct UnreachableWorkers(Vec<Worker>);
+pub(super) struct UnsignallableWorkers(Vec<Worker>);
 
 #[derive(Debug)]
 #[cfg_attr(not(target_os = "linux"), expect(dead_code))]
@@ -51,9 +51,9 @@ struct Worker {
     user: u32,
 }
 
-impl UnreachableWorkers {
+impl UnsignallableWorkers {
     /// Finds such workers among `pids` and their children.
-    pub(super) fn of(pids: &[Pid]) -> Self {
+    pub(super) fn find(pids: &[Pid]) -> Self {
         Self(match system::is_root_without_kill() {
             true => system::workers(pids),
             false => Vec::new(),
@@ -61,7 +61,7 @@ impl UnreachableWorkers {
     }
 
     /// Makes the workers close their ports and exit after their last connection.
-    pub(super) fn finish(self) {
+    pub(super) fn soft_stop(self) {
         for worker in self.0 {
             if let Err(error) = system::finish_as_its_user(&worker) {
                 warn_of_failure(worker.pid, &error);

@@ -32,18 +32,18 @@ pub(super) enum SocketError {
     Partial(String, usize),
     /// The response timed out: HAProxy is stopped or overloaded.
     #[error("HAProxy has not answered {0:?} within {1:?}")]
-    Silent(String, Duration),
+    Timeout(String, Duration),
     /// The response exceeds the maximum length.
     #[error("HAProxy's answer to {0:?} is longer than {RESPONSE_BYTES_MAX} bytes")]
     TooLong(String),
     /// The response has an unexpected format. A retry is unlikely to help.
     #[error("HAProxy answered {0:?} with {1:?}")]
-    Unknown(String, String),
+    UnexpectedResponse(String, String),
 }
 
 impl SocketError {
     /// Whether the socket has no listener, as opposed to an invalid response.
-    pub(super) fn is_absence(&self) -> bool {
+    pub(super) fn is_not_listening(&self) -> bool {
         use io::ErrorKind::{ConnectionRefused, NotFound};
         matches!(self, Self::Connect(_, error) if matches!(error.kind(), ConnectionRefused | NotFound))
     }
@@ -131,7 +131,7 @@ async fn exchange(
     };
     match timeout(limit, conversation).await {
         Ok(answered) => answered,
-        Err(_) => Err(SocketError::Silent(command.to_owned(), limit)),
+        Err(_) => Err(SocketError::Timeout(command.to_owned(), limit)),
     }
 }
 
@@ -185,7 +185,7 @@ mod tests {
             error.to_string(),
             "HAProxy's answer to \"show x\" ends after 11 bytes, in the middle"
         );
-        assert!(!error.is_absence());
+        assert!(!error.is_not_listening());
     }
 
     #[tokio::test(start_paused = true)]
@@ -193,7 +193,7 @@ mod tests {
         let (_dir, path) = script(&["\n> ", "silence"]);
         let mut session = AdminSession::open(&path).await.unwrap();
         let error = session.send("show x").await.unwrap_err();
-        assert!(matches!(error, SocketError::Silent(..)), "{error}");
+        assert!(matches!(error, SocketError::Timeout(..)), "{error}");
     }
 
     #[tokio::test]
@@ -201,10 +201,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let missing = dir.path().join("none");
         let error = AdminSession::open(&missing).await.unwrap_err();
-        assert!(error.is_absence(), "{error}");
+        assert!(error.is_not_listening(), "{error}");
         let (_dir, path) = script(&[]);
         let error = AdminSession::open(&path).await.unwrap_err();
-        assert!(!error.is_absence(), "{error}");
+        assert!(!error.is_not_listening(), "{error}");
     }
 
     #[tokio::test]

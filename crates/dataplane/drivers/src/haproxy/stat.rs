@@ -14,46 +14,46 @@ pub(super) struct ProxyRoutes<'a> {
 
 /// A response to `show stat`.
 #[derive(Debug)]
-pub(super) struct Table<'a> {
+pub(super) struct StatTable<'a> {
     columns: HashMap<&'a str, usize>,
     lines: &'a str,
 }
 
 /// A frontend, backend or server.
 #[derive(Debug)]
-pub(super) struct Row<'a> {
+pub(super) struct StatRow<'a> {
     columns: &'a HashMap<&'a str, usize>,
     fields: Vec<&'a str>,
 }
 
 impl<'a> ProxyRoutes<'a> {
     /// Returns the ServicePort and the route of a proxy.
-    pub(super) fn of(&self, proxy: &str) -> Option<(u16, &'a Route)> {
+    pub(super) fn route_for(&self, proxy: &str) -> Option<(u16, &'a Route)> {
         let port = self
             .pools
             .get(proxy)
             .copied()
-            .or_else(|| named_port(proxy))?;
+            .or_else(|| port_from_name(proxy))?;
         Some((port, self.routes.by_port.get(&port)?))
     }
 }
 
-impl<'a> Table<'a> {
+impl<'a> StatTable<'a> {
     pub(super) fn new(text: &'a str) -> Self {
         let (head, lines) = text.split_once('\n').unwrap_or((text, ""));
         let columns = head.trim_start_matches("# ").split(',').zip(0..).collect();
         Self { columns, lines }
     }
 
-    pub(super) fn rows(&self) -> impl Iterator<Item = Row<'_>> {
-        self.lines.lines().map(|line| Row {
+    pub(super) fn rows(&self) -> impl Iterator<Item = StatRow<'_>> {
+        self.lines.lines().map(|line| StatRow {
             columns: &self.columns,
             fields: line.split(',').collect(),
         })
     }
 }
 
-impl<'a> Row<'a> {
+impl<'a> StatRow<'a> {
     /// Returns a field; a missing one is empty.
     pub(super) fn text(&self, column: &str) -> &'a str {
         let index = self.columns.get(column);
@@ -69,6 +69,6 @@ impl<'a> Row<'a> {
 
 /// Parses the ServicePort from the name of a proxy. The templates of Go Sidecar and the built-in one name
 /// proxies `<service>-<ServicePort>`.
-pub(super) fn named_port(proxy: &str) -> Option<u16> {
+pub(super) fn port_from_name(proxy: &str) -> Option<u16> {
     proxy.rsplit_once('-')?.1.parse().ok()
 }

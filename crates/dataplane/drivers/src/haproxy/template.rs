@@ -13,7 +13,7 @@ use std::{
 
 use catalog::Timestamp;
 use gotemplate::{Functions, Parameter, Record, Template, Value};
-use problem::shell_word;
+use problem::shell_quote;
 
 use super::{capacity::Capacity, instances::TemplateCatalog};
 use catalog::template_context::{Instance, TYPE_NAME, time};
@@ -85,10 +85,10 @@ fn functions<'a>(
         let name = arguments[0].as_str().unwrap_or_default();
         catalog.services.get(name)
     };
-    let places = Rc::new(InstanceAddresses::of(catalog));
+    let places = Rc::new(InstanceAddresses::from_catalog(catalog));
     let of_instance = [Parameter::String, Parameter::Object(TYPE_NAME)];
     // HAProxy reads single quotes as a shell does.
-    let socket = shell_word(&settings.stats_socket.to_string_lossy());
+    let socket = shell_quote(&settings.stats_socket.to_string_lossy());
     Functions::new()
         .with("now", &[], move |_| Ok(time(now)))
         .with("bindIP", &[], |_| Ok(settings.bind.to_string().into()))
@@ -141,8 +141,10 @@ fn functions<'a>(
             let hostname = instance.service().hostname.as_str();
             let (ip, _) = places.find(arguments);
             Ok(match ip {
-                Some(ip) if net::api_entrance::is_entrance(ip) => ip.to_string().into(),
-                Some(ip) if !(settings.use_hostnames && is_host(hostname)) => ip.to_string().into(),
+                Some(ip) if net::api_alias::is_api_alias(ip) => ip.to_string().into(),
+                Some(ip) if !(settings.use_hostnames && is_valid_hostname(hostname)) => {
+                    ip.to_string().into()
+                }
                 _ => hostname.into(),
             })
         })
@@ -152,7 +154,7 @@ fn functions<'a>(
             Ok(weight.unwrap_or(catalog::DEFAULT_WEIGHT).to_string().into())
         })
         .with("sanitizeName", &[Parameter::String], |arguments| {
-            Ok(sanitized(arguments[0].as_str().unwrap_or_default()).into())
+            Ok(sanitize_name(arguments[0].as_str().unwrap_or_default()).into())
         })
 }
 
@@ -165,7 +167,7 @@ fn service_port(arguments: &[Value]) -> Option<i64> {
 struct InstanceAddresses<'a>(BTreeMap<(&'a str, &'a str, &'a str), &'a BTreeMap<u16, SocketAddr>>);
 
 impl<'a> InstanceAddresses<'a> {
-    fn of(catalog: &'a TemplateCatalog) -> Self {
+    fn from_catalog(catalog: &'a TemplateCatalog) -> Self {
         let services = catalog.services.values();
         let instances = services.flat_map(|service| &service.instances);
         let places = instances.map(|instance| {
@@ -196,7 +198,7 @@ impl<'a> InstanceAddresses<'a> {
 }
 
 /// Whether the text is a valid host name.
-fn is_host(text: &str) -> bool {
+fn is_valid_hostname(text: &str) -> bool {
     let labels = text.split('.').all(|label| {
         (1..=63).contains(&label.len())
             && !label.starts_with('-')
@@ -208,7 +210,7 @@ fn is_host(text: &str) -> bool {
 }
 
 /// Replaces all characters except lower case letters, digits and hyphens with a hyphen.
-pub(super) fn sanitized(name: &str) -> String {
+pub(super) fn sanitize_name(name: &str) -> String {
     let is_kept = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     name.replace(|c| !is_kept(c), "-")
 }

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use super::stat::Table;
+use super::stat::StatTable;
 use proxy::{
     calls::increase,
     traffic::{EndpointTraffic, Traffic},
@@ -10,17 +10,17 @@ use proxy::{
 
 /// Number and total milliseconds of responses, by backend and server. HAProxy reports only the mean time of the last
 /// 1,024 responses, so the times are accumulated here.
-pub(super) type Sums = HashMap<String, (u64, f64)>;
+pub(super) type ResponseTimeSums = HashMap<String, (u64, f64)>;
 
 /// Adds the servers in HAProxy's CSV table that have an address and a ServicePort.
 pub(super) fn count(
     table: &str,
     port_of: impl Fn(&str) -> Option<u16>,
-    sums: &mut Sums,
+    sums: &mut ResponseTimeSums,
     traffic: &mut Traffic,
 ) {
     let earlier = std::mem::take(sums);
-    for row in Table::new(table).rows() {
+    for row in StatTable::new(table).rows() {
         let (field, number) = (|name| row.text(name), |name| row.number(name));
         let (Some(port), Ok(address)) = (port_of(field("pxname")), field("addr").parse()) else {
             continue;
@@ -45,7 +45,7 @@ pub(super) fn count(
 
 #[cfg(test)]
 mod tests {
-    use super::{super::stat::named_port, *};
+    use super::{super::stat::port_from_name, *};
 
     /// Some of the columns of HAProxy 2.6.
     const TABLE: &str = "\
@@ -60,7 +60,12 @@ stats,here,0,9,0,0,UP,0,http,,
     #[test]
     fn servers_are_counted_for_their_service_port() {
         let mut traffic = Traffic::default();
-        count(TABLE, named_port, &mut Sums::new(), &mut traffic);
+        count(
+            TABLE,
+            port_from_name,
+            &mut ResponseTimeSums::new(),
+            &mut traffic,
+        );
         assert_eq!(traffic.ports.len(), 2);
         let web = &traffic.ports[&8080];
         assert_eq!((web.requests_total, web.connections_total), (24, 0));
@@ -77,13 +82,13 @@ stats,here,0,9,0,0,UP,0,http,,
 
     #[test]
     fn times_add_up_over_readings_and_restarts() {
-        let mut sums = Sums::new();
+        let mut sums = ResponseTimeSums::new();
         let mut read = |sessions, mean_ms| {
             let table = format!(
                 "# pxname,stot,rtime,mode,addr\nweb-8080,{sessions},{mean_ms},http,10.0.0.1:80"
             );
             let mut traffic = Traffic::default();
-            count(&table, named_port, &mut sums, &mut traffic);
+            count(&table, port_from_name, &mut sums, &mut traffic);
             traffic.ports[&8080].sum_ms
         };
         assert_eq!(read(10, 5.0), Some(50.0));

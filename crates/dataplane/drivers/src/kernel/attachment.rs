@@ -57,8 +57,8 @@ const FULL_MAPS_KIB: u64 = 64 * 1024;
 const SMALL_MAPS_DIVISOR: u32 = 8;
 const BPF_FILE_SYSTEM: &str = "/sys/fs/bpf";
 /// `BPF_FS_MAGIC` and `CGROUP2_SUPER_MAGIC` of `linux/magic.h`.
-const BPF_FILE_SYSTEM_TYPE: u32 = 0xcafe_4a11;
-const CONTROL_GROUP_TYPE: u32 = 0x6367_7270;
+const BPF_FS_MAGIC: u32 = 0xcafe_4a11;
+const CGROUP2_SUPER_MAGIC: u32 = 0x6367_7270;
 
 /// One version of the BPF programs, attached to a cgroup and pinned.
 #[derive(Debug)]
@@ -76,20 +76,20 @@ impl Attachment {
     /// Attaches the programs, unless an earlier agent already has. `sockets` is the socket map to
     /// reuse from an attachment that was removed externally.
     pub(super) fn new(settings: &Settings, sockets: Option<&MapData>) -> Result<Self, KernelError> {
-        let path = control_group(settings)?;
+        let path = target_cgroup(settings)?;
         let group = File::open(&path)?;
         let id = group.metadata()?.ino();
-        provide_file_system()?;
+        mount_bpffs_if_missing()?;
         check_write_access()?;
         let version = [OBJECT, &ip_bytes(settings.bind), &id.to_ne_bytes()].concat();
         let version = format!("{:016x}", xxh3_64(&version));
         let directory = base_directory(settings.gossip_port)?.join(version);
         if !is_complete(&directory) {
-            let earlier =
-                versions(&directory).find_map(|other| MapData::from_pin(other.join(SOCKETS)).ok());
+            let earlier = version_directories(&directory)
+                .find_map(|other| MapData::from_pin(other.join(SOCKETS)).ok());
             // Remove any leftovers from an interrupted start.
             remove_directory(&directory)?;
-            fs::create_dir_all(&directory).map_err(KernelError::of_file_system)?;
+            fs::create_dir_all(&directory).map_err(KernelError::from_bpffs_error)?;
             if let Some(sockets) = sockets.or(earlier.as_ref()) {
                 sockets.pin(directory.join(SOCKETS))?;
             }
@@ -113,8 +113,8 @@ impl Attachment {
     }
 
     /// Detaches the programs of other versions.
-    pub(super) fn remove_others(&self) {
-        for other in versions(&self.directory).filter(|other| *other != self.directory) {
+    pub(super) fn detach_other_versions(&self) {
+        for other in version_directories(&self.directory).filter(|other| *other != self.directory) {
             if let Err(error) = remove_directory(&other) {
                 debug!(%error, path = %other.display(), "cannot remove former BPF programs");
             }
@@ -127,9 +127,9 @@ impl Attachment {
 /// # Errors
 /// The first missing requirement.
 pub fn check_requirements(settings: &Settings) -> Result<(), KernelError> {
-    control_group(settings)?;
+    target_cgroup(settings)?;
     // If the BPF file system is not mounted, the agent will mount it, so there is nothing to check.
-    if has_type(Path::new(BPF_FILE_SYSTEM), BPF_FILE_SYSTEM_TYPE) {
+    if has_filesystem_type(Path::new(BPF_FILE_SYSTEM), BPF_FS_MAGIC) {
         check_write_access()?;
     }
     load(settings.bind, None).map(drop)
@@ -172,8 +172,8 @@ pub fn try_detach(gossip_port: u16) -> Result<(), Problem> {
 
 /// Returns a warning if an earlier agent seems to have left programs that this process cannot see, as in a container without
 /// the host's BPF file system.
-pub fn hidden_programs(gossip_port: u16) -> Option<Problem> {
-    if has_type(Path::new(BPF_FILE_SYSTEM), BPF_FILE_SYSTEM_TYPE)
+pub fn hidden_programs_warning(gossip_port: u16) -> Option<Problem> {
+    if has_filesystem_type(Path::new(BPF_FILE_SYSTEM), BPF_FS_MAGIC)
         || !masquerade::exists(gossip_port)
     {
         return None;
@@ -213,7 +213,7 @@ fn is_complete(directory: &Path) -> bool {
 }
 
 /// Lists the pin directories of all versions, which are siblings of `directory`.
-fn versions(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+fn version_directories(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let entries = directory.parent().and_then(|base| fs::read_dir(base).ok());
     let entries = entries.into_iter().flatten().flatten();
     entries.map(|entry| entry.path())
@@ -279,9 +279,9 @@ fn base_directory(gossip_port: u16) -> io::Result<PathBuf> {
 }
 
 /// Mounts the BPF file system where the service manager has not done that.
-fn provide_file_system() -> Result<(), KernelError> {
+fn mount_bpffs_if_missing() -> Result<(), KernelError> {
     let path = Path::new(BPF_FILE_SYSTEM);
-    if has_type(path, BPF_FILE_SYSTEM_TYPE) {
+    if has_filesystem_type(path, BPF_FS_MAGIC) {
         return Ok(());
     }
     let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
@@ -293,29 +293,32 @@ fn provide_file_system() -> Result<(), KernelError> {
 fn check_write_access() -> Result<(), KernelError> {
     let path = format!("{BPF_FILE_SYSTEM}/sidecar-test-{}", rand::random::<u32>());
     let tested = fs::create_dir(&path).and_then(|()| fs::remove_dir(&path));
-    tested.map_err(KernelError::of_file_system)
+    tested.map_err(KernelError::from_bpffs_error)
 }
 
-fn has_type(path: &Path, wanted: u32) -> bool {
+fn has_filesystem_type(path: &Path, wanted: u32) -> bool {
     // Cast, because the width of `f_type` varies between architectures.
     statfs(path).is_ok_and(|status| status.f_type as u32 == wanted)
 }
 
 /// Validates the settings, and returns the cgroup to attach the programs to.
-fn control_group(settings: &Settings) -> Result<PathBuf, KernelError> {
-    if let Some(reason) = eligibility::unusable(settings.bind) {
+fn target_cgroup(settings: &Settings) -> Result<PathBuf, KernelError> {
+    if let Some(reason) = eligibility::unusable_bind_reason(settings.bind) {
         return Err(KernelError::Bind(reason));
     }
-    let path = settings.control_group.clone().map_or_else(root_group, Ok)?;
-    if !has_type(&path, CONTROL_GROUP_TYPE) {
+    let path = settings
+        .control_group
+        .clone()
+        .map_or_else(root_cgroup, Ok)?;
+    if !has_filesystem_type(&path, CGROUP2_SUPER_MAGIC) {
         return Err(KernelError::NotControlGroup(path));
     }
     Ok(path)
 }
 
 /// Returns the root cgroup, provided that it is the machine's root rather than a container's.
-fn root_group() -> Result<PathBuf, KernelError> {
-    let mount_points = sys::process::control_groups::mount_points()?;
+fn root_cgroup() -> Result<PathBuf, KernelError> {
+    let mount_points = sys::process::cgroups::mount_points()?;
     let path = mount_points
         .into_iter()
         .next()

@@ -19,8 +19,8 @@ use super::{
     eligibility::{self, IneligibleReason},
     masquerade::Masquerade,
     removed_endpoints::RemovedEndpoints,
-    round_robin::Turns,
-    tables::Tables,
+    round_robin::RoundRobin,
+    tables::BpfMaps,
 };
 use net::{
     interfaces::{interfaces, source_towards},
@@ -34,15 +34,15 @@ use routes::{PortKey, Route, Routes, View};
 pub(super) struct Balancer {
     settings: Settings,
     pub(super) attachment: Attachment,
-    pub(super) tables: Tables,
+    pub(super) tables: BpfMaps,
     pub(super) calls: Arc<CallCounters>,
     pub(super) removed_endpoints: RemovedEndpoints,
     masquerade: Masquerade,
     /// Addresses of this host.
-    own: BTreeSet<IpAddr>,
+    local_addresses: BTreeSet<IpAddr>,
     /// All routes of the last update.
     routes: Arc<Routes>,
-    services: BTreeMap<PortKey, Service>,
+    services: BTreeMap<PortKey, KernelService>,
     /// Routes in tcp mode that the kernel does not serve, with the reasons.
     ineligible: BTreeMap<PortKey, IneligibleReason>,
     /// Ports that the next update re-evaluates and rewrites, even if their routes are unchanged.
@@ -51,9 +51,9 @@ pub(super) struct Balancer {
 
 /// A route that the kernel serves.
 #[derive(Debug)]
-struct Service {
+struct KernelService {
     route: Arc<Route>,
-    turns: Turns,
+    schedule: RoundRobin,
     is_host_only: bool,
 }
 
@@ -69,13 +69,13 @@ impl Balancer {
         view: &View,
     ) -> Result<Self, KernelError> {
         let attachment = Attachment::new(&settings, sockets)?;
-        let tables = Tables::open(&attachment.directory)?;
-        let mut endpoints = closing::connected(&attachment.sockets);
+        let tables = BpfMaps::open(&attachment.directory)?;
+        let mut endpoints = closing::connected_endpoints(&attachment.sockets);
         endpoints.extend(tables.endpoints());
         // Treat all existing endpoints as removed; the first update restores those that still have
         // a route.
         let mut removed_endpoints = RemovedEndpoints::default();
-        removed_endpoints.follow_host(&view.host);
+        removed_endpoints.record_local_addresses(&view.host);
         removed_endpoints.adopt(endpoints, &view.catalog, Instant::now());
         Ok(Self {
             calls: Arc::new(CallCounters::open(&attachment.directory)?),
@@ -85,7 +85,7 @@ impl Balancer {
             attachment,
             tables,
             removed_endpoints,
-            own: own_addresses().unwrap_or_default(),
+            local_addresses: own_addresses().unwrap_or_default(),
             routes: Arc::default(),
             services: BTreeMap::new(),
             ineligible: BTreeMap::new(),
@@ -101,15 +101,15 @@ impl Balancer {
     ) -> (u64, Result<(), MapError>) {
         let before = std::mem::replace(&mut self.routes, routes.clone());
         for protocol in [Protocol::Tcp, Protocol::Udp] {
-            let current = routes.of_protocol(protocol);
-            for (port, _) in current.changes_since(before.of_protocol(protocol)) {
+            let current = routes.for_protocol(protocol);
+            for (port, _) in current.changes_since(before.for_protocol(protocol)) {
                 self.pending.insert((protocol, port));
             }
             let ports = self.pending.iter().filter(|port| port.0 == protocol);
             let ports: Vec<PortKey> = ports.copied().collect();
-            let unlistened = self.unlistened(protocol, &ports);
+            let unlistened = self.endpoints_without_acceptor(protocol, &ports);
             for port in ports {
-                let service = self.decide(port, &unlistened, &snapshot.hostname);
+                let service = self.evaluate_port(port, &unlistened, &snapshot.hostname);
                 self.replace(port, service);
             }
         }
@@ -119,7 +119,7 @@ impl Balancer {
         let (mut changes, mut outcome) = (0, self.tables.expire(Instant::now()));
         for port in std::mem::take(&mut self.pending) {
             let service = self.services.get(&port);
-            let order = service.map_or(&[][..], |service| &service.turns.order);
+            let order = service.map_or(&[][..], |service| &service.schedule.order);
             let is_host_only = service.is_some_and(|service| service.is_host_only);
             match self.tables.set(port, order, is_host_only) {
                 Ok(changed) => changes += u64::from(changed),
@@ -135,7 +135,7 @@ impl Balancer {
     /// Rechecks the host's state: its addresses, its listening processes and nf_tables.
     pub(super) fn check(&mut self) {
         if let Some(own) = own_addresses() {
-            self.own = own;
+            self.local_addresses = own;
         }
         let ineligible = self.ineligible.iter();
         let unlistened = ineligible.filter(|(_, reason)| **reason == IneligibleReason::Unlistened);
@@ -156,7 +156,7 @@ impl Balancer {
     pub(super) fn ports(&self, protocol: Protocol) -> BTreeMap<u16, KernelPort> {
         let services = self.services.iter().filter(|(port, _)| port.0 == protocol);
         let ports = services.map(|(port, service)| {
-            let weights = service.turns.weights.iter();
+            let weights = service.schedule.weights.iter();
             let endpoints = weights.map(|(&address, &turns)| KernelEndpoint {
                 address,
                 turns,
@@ -175,44 +175,50 @@ impl Balancer {
     }
 
     /// Route of a port, if it is in tcp mode.
-    fn candidate(&self, (protocol, port): PortKey) -> Option<&Arc<Route>> {
-        let route = self.routes.of_protocol(protocol).get(&port);
+    fn tcp_mode_route(&self, (protocol, port): PortKey) -> Option<&Arc<Route>> {
+        let route = self.routes.for_protocol(protocol).get(&port);
         route.filter(|route| route.mode == ProxyMode::Tcp)
     }
 
     /// New endpoints of these ports that are on this host and have no accepting process.
-    fn unlistened(&self, protocol: Protocol, ports: &[PortKey]) -> BTreeSet<SocketAddr> {
+    fn endpoints_without_acceptor(
+        &self,
+        protocol: Protocol,
+        ports: &[PortKey],
+    ) -> BTreeSet<SocketAddr> {
         let mut new = BTreeSet::new();
         for port in ports {
-            let turns = self.services.get(port).map(|service| &service.turns);
-            let route = self.candidate(*port).into_iter();
+            let turns = self.services.get(port).map(|service| &service.schedule);
+            let route = self.tcp_mode_route(*port).into_iter();
             let endpoints = route.flat_map(|route| &route.endpoints);
             let addresses = endpoints.map(|endpoint| endpoint.address);
-            let local = addresses.filter(|address| self.own.contains(&address.ip()));
-            new.extend(local.filter(|address| !turns.is_some_and(|turns| turns.has(*address))));
+            let local = addresses.filter(|address| self.local_addresses.contains(&address.ip()));
+            new.extend(
+                local.filter(|address| !turns.is_some_and(|turns| turns.contains(*address))),
+            );
         }
-        sock_diag::unaccepted(protocol, new).unwrap_or_else(|error| {
+        sock_diag::addresses_without_acceptor(protocol, new).unwrap_or_else(|error| {
             debug!(%error, "cannot list sockets; assuming that all endpoints accept connections");
             BTreeSet::new()
         })
     }
 
     /// Returns the service of a port if the kernel can serve it, and records the reason otherwise.
-    fn decide(
+    fn evaluate_port(
         &mut self,
         port: PortKey,
         unlistened: &BTreeSet<SocketAddr>,
         hostname: &str,
-    ) -> Option<Service> {
+    ) -> Option<KernelService> {
         self.ineligible.remove(&port);
-        let route = self.candidate(port)?.clone();
+        let route = self.tcp_mode_route(port)?.clone();
         let (bind, reserved) = (self.settings.bind, &self.settings.reserved_ports);
-        let weights = eligibility::endpoints(bind, port.1, reserved, unlistened, &route);
+        let weights = eligibility::weighted_endpoints(bind, port.1, reserved, unlistened, &route);
         let weights = weights.map_err(|reason| self.ineligible.insert(port, reason));
-        let turns = Turns::new(&weights.ok()?);
+        let turns = RoundRobin::new(&weights.ok()?);
         let is_host_only = route.endpoints.iter().any(|endpoint| {
             let ip = endpoint.address.ip();
-            if self.own.contains(&ip) {
+            if self.local_addresses.contains(&ip) {
                 // A container may have the same address. The BPF programs can detect that only for
                 // TCP, so restrict UDP to the host.
                 port.0 == Protocol::Udp
@@ -220,25 +226,26 @@ impl Balancer {
                 endpoint.hostname == hostname && is_behind_bridge(ip)
             }
         });
-        Some(Service {
+        Some(KernelService {
             route,
-            turns,
+            schedule: turns,
             is_host_only,
         })
     }
 
     /// Replaces the service of a port, and records the endpoints that leave it.
-    fn replace(&mut self, port: PortKey, service: Option<Service>) {
+    fn replace(&mut self, port: PortKey, service: Option<KernelService>) {
         if let Some(before) = self.services.remove(&port) {
             let endpoints = before.route.endpoints.iter();
-            for endpoint in endpoints.filter(|endpoint| before.turns.has(endpoint.address)) {
+            for endpoint in endpoints.filter(|endpoint| before.schedule.contains(endpoint.address))
+            {
                 let instance = (endpoint.hostname.clone(), endpoint.id.clone());
                 self.removed_endpoints
                     .add((port, endpoint.address), instance);
             }
         }
         if let Some(service) = service {
-            for address in service.turns.addresses() {
+            for address in service.schedule.addresses() {
                 self.removed_endpoints.remove(&(port, address));
             }
             self.services.insert(port, service);
@@ -249,9 +256,9 @@ impl Balancer {
     /// NAT table, the kernel stops translating open connections.
     fn update_masquerade(&mut self) {
         let services = self.services.values();
-        let serving = services.flat_map(|service| service.turns.addresses());
+        let serving = services.flat_map(|service| service.schedule.addresses());
         let endpoints = serving.chain(self.removed_endpoints.lingering());
-        let remote = endpoints.filter(|address| !self.own.contains(&address.ip()));
+        let remote = endpoints.filter(|address| !self.local_addresses.contains(&address.ip()));
         self.masquerade.update(remote);
     }
 }

@@ -17,10 +17,14 @@ use futures_util::future::BoxFuture;
 use routes::{PortKey, Routes};
 
 use super::tables::{
-    CALLS, ENDPOINTS, EndpointKey, OVERFLOW_CALLS, Table, decode_endpoint, decode_service_key, open,
+    BpfMap, CALLS, ENDPOINTS, EndpointKey, OVERFLOW_CALLS, decode_endpoint, decode_service_key,
+    open,
 };
 use proxy::{
-    calls::{Calls, Increase, InstanceCalls, InstanceName, Reading, Readout, Source, Unseen},
+    calls::{
+        CallSample, Calls, CounterDeltas, InstanceCalls, InstanceName, ReadingContext, Source,
+        UndetectableErrors,
+    },
     plane::Counters,
 };
 use sys::lock;
@@ -32,14 +36,14 @@ type CallCounts = [u64; 2];
 
 /// Reader of the calls in the maps of one attachment.
 #[derive(Debug)]
-pub(super) struct CallCounters(Arc<Mutex<Reader>>);
+pub(super) struct CallCounters(Arc<Mutex<CounterReader>>);
 
 #[derive(Debug)]
-struct Reader {
-    maps: [Box<dyn Table<CallKey, CallCounts>>; 2],
+struct CounterReader {
+    maps: [Box<dyn BpfMap<CallKey, CallCounts>>; 2],
     /// Calls by endpoint.
-    endpoints: Box<dyn Table<EndpointKey, u64>>,
-    endpoint_totals: Increase<EndpointKey>,
+    endpoints: Box<dyn BpfMap<EndpointKey, u64>>,
+    endpoint_totals: CounterDeltas<EndpointKey>,
     /// Each map entry's total at the last reading.
     totals: HashMap<CallKey, u64>,
     /// The routes at the last reading, used to attribute the last calls to a port that has since
@@ -51,13 +55,13 @@ impl CallCounters {
     /// Opens the maps that are pinned in `directory`. Their existing counts may be arbitrarily old,
     /// so they only set the baseline.
     pub(super) fn open(directory: &Path) -> Result<Self, MapError> {
-        let mut reader = Reader {
+        let mut reader = CounterReader {
             maps: [
                 Box::new(open(directory.join(CALLS))?),
                 Box::new(open(directory.join(OVERFLOW_CALLS))?),
             ],
             endpoints: Box::new(open(directory.join(ENDPOINTS))?),
-            endpoint_totals: Increase::default(),
+            endpoint_totals: CounterDeltas::default(),
             totals: HashMap::new(),
             routes: Routes::default(),
         };
@@ -68,7 +72,10 @@ impl CallCounters {
 
 impl Counters for CallCounters {
     /// Reads the maps on a blocking thread, as each entry takes two system calls.
-    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Readout, String>> {
+    fn take_calls<'a>(
+        &'a self,
+        reading: ReadingContext<'a>,
+    ) -> BoxFuture<'a, Result<CallSample, String>> {
         let (reader, routes) = (self.0.clone(), reading.routes.clone());
         Box::pin(async {
             let read = sys::task::spawn_blocking(move || lock(&reader).read(routes)).await;
@@ -78,8 +85,8 @@ impl Counters for CallCounters {
     }
 }
 
-impl Reader {
-    fn read(&mut self, routes: Routes) -> Result<Readout, MapError> {
+impl CounterReader {
+    fn read(&mut self, routes: Routes) -> Result<CallSample, MapError> {
         let instances = self.read_instances(&routes)?;
         let keys = [self.maps[0].keys()?, self.maps[1].keys()?];
         let earlier_totals = std::mem::take(&mut self.totals);
@@ -104,7 +111,7 @@ impl Reader {
                 }
                 self.totals.insert(key, total);
                 let mut both = [&self.routes, &earlier_routes].into_iter();
-                let route = both.find_map(|routes| routes.of_protocol(protocol).get(&port));
+                let route = both.find_map(|routes| routes.for_protocol(protocol).get(&port));
                 calls.extend(
                     route
                         .filter(|_| increase > 0 || open > 0)
@@ -113,13 +120,13 @@ impl Reader {
                             source,
                             total: increase,
                             open,
-                            unseen: Unseen::KERNEL,
+                            unseen: UndetectableErrors::KERNEL,
                             ..Calls::default()
                         }),
                 );
             }
         }
-        Ok(Readout { calls, instances })
+        Ok(CallSample { calls, instances })
     }
 
     fn read_instances(&mut self, routes: &Routes) -> Result<Vec<InstanceCalls>, MapError> {
@@ -129,7 +136,7 @@ impl Reader {
         let instances = increases.filter_map(|(key, total)| {
             let (port, address) = decode_endpoint(&key);
             Some(InstanceCalls {
-                name: InstanceName::between([&self.routes, routes], port, address)?,
+                name: InstanceName::between_readings([&self.routes, routes], port, address)?,
                 total,
                 is_unobserved: true,
                 ..InstanceCalls::default()
@@ -151,25 +158,25 @@ fn decode_key([control_group, service]: CallKey) -> (Source, PortKey) {
 #[cfg(test)]
 mod tests {
 
-    use super::{super::tables::tests::Limited, *};
+    use super::{super::tables::tests::BoundedMap, *};
 
     /// Keys for TCP and UDP port 80.
     const TCP: u64 = u64::from_ne_bytes([80, 0, 6, 0, 0, 0, 0, 0]);
     const UDP: u64 = u64::from_ne_bytes([80, 0, 17, 0, 0, 0, 0, 0]);
 
-    fn reader() -> Reader {
-        let map = || Box::new(Limited(Default::default(), 8));
-        Reader {
+    fn reader() -> CounterReader {
+        let map = || Box::new(BoundedMap(Default::default(), 8));
+        CounterReader {
             maps: [map(), map()],
-            endpoints: Box::new(Limited(Default::default(), 8)),
-            endpoint_totals: Increase::default(),
+            endpoints: Box::new(BoundedMap(Default::default(), 8)),
+            endpoint_totals: CounterDeltas::default(),
             totals: HashMap::new(),
             routes: Routes::default(),
         }
     }
 
     /// Source, total and open connections of the calls to `db`, at TCP port 80.
-    fn read(reader: &mut Reader, has_route: bool) -> Vec<(Source, u64, u64)> {
+    fn read(reader: &mut CounterReader, has_route: bool) -> Vec<(Source, u64, u64)> {
         let db = [(80, "db", catalog::ProxyMode::Tcp)];
         let routes = proxy::test_data::routes(if has_route { &db } else { &[] });
         let calls = reader.read(routes).unwrap().calls.into_iter();

@@ -23,14 +23,14 @@ use super::{removed_endpoints::ServiceEndpoint, tables::decode_endpoint};
 use net::{
     linux::{
         netlink::{NetlinkError, attributes::AttributeWriter},
-        sock_diag::{self, Identity, Selection},
+        sock_diag::{self, SocketId, SocketSelection},
     },
     namespace,
     port_owner::processes,
 };
 
 /// TCP sockets in all states but `TCP_LISTEN` and `TCP_TIME_WAIT`.
-const CONNECTED: Selection = (6, 0, 0xfff & !(1 << 10) & !(1 << 6));
+const CONNECTED: SocketSelection = (6, 0, 0xfff & !(1 << 10) & !(1 << 6));
 /// `INET_DIAG_REQ_SK_BPF_STORAGES` and `SK_DIAG_BPF_STORAGE_REQ_MAP_FD`.
 const REQUEST_STORAGES: u16 = 2;
 const REQUEST_MAP: u16 = 1;
@@ -60,7 +60,7 @@ pub(super) fn close(dead: &BTreeSet<ServiceEndpoint>, sockets: &MapData) {
     let mut closed = 0;
     let outcome = in_each_namespace(|| {
         let mut to_close = Vec::new();
-        list(sockets, |endpoint, socket| {
+        list_redirected_sockets(sockets, |endpoint, socket| {
             if dead.contains(&endpoint) {
                 to_close.push(socket);
             }
@@ -78,10 +78,10 @@ pub(super) fn close(dead: &BTreeSet<ServiceEndpoint>, sockets: &MapData) {
 }
 
 /// Returns the endpoints with open connections. Blocks for some milliseconds.
-pub(super) fn connected(sockets: &MapData) -> BTreeSet<ServiceEndpoint> {
+pub(super) fn connected_endpoints(sockets: &MapData) -> BTreeSet<ServiceEndpoint> {
     let mut endpoints = BTreeSet::new();
     let outcome = in_each_namespace(|| {
-        list(sockets, |endpoint, _| {
+        list_redirected_sockets(sockets, |endpoint, _| {
             endpoints.insert(endpoint);
         })
     });
@@ -112,10 +112,10 @@ fn in_each_namespace(mut act: impl FnMut() -> io::Result<()>) -> io::Result<()> 
 }
 
 /// Family and identity of a socket.
-type SocketIdentity = (u8, Identity);
+type SocketIdentity = (u8, SocketId);
 
 /// Lists the sockets of this network namespace that the programs have connected, with their endpoints.
-fn list(
+fn list_redirected_sockets(
     sockets: &MapData,
     mut take: impl FnMut(ServiceEndpoint, SocketIdentity),
 ) -> io::Result<()> {
@@ -125,7 +125,7 @@ fn list(
         storages.bytes(REQUEST_MAP, &map.to_ne_bytes());
     });
     let listed = sock_diag::list(CONNECTED, &attributes, |message| {
-        if let Some((endpoint, socket)) = redirected(message) {
+        if let Some((endpoint, socket)) = parse_redirected_socket(message) {
             take(endpoint, socket);
         }
     });
@@ -133,13 +133,13 @@ fn list(
 }
 
 /// Endpoint and identity of the socket in an `inet_diag_msg`, if the programs have connected it.
-fn redirected(message: &[u8]) -> Option<(ServiceEndpoint, SocketIdentity)> {
+fn parse_redirected_socket(message: &[u8]) -> Option<(ServiceEndpoint, SocketIdentity)> {
     let (peer, attributes) = (sock_diag::peer(message)?, sock_diag::attributes(message)?);
-    let stored = attributes.within(STORAGES)?.within(STORAGE)?;
+    let stored = attributes.nested(STORAGES)?.nested(STORAGE)?;
     let (flows, _) = stored.value(STORAGE_VALUE)?.as_chunks();
     let mut flows = flows.iter().map(decode_endpoint);
     let endpoint = flows.find(|(_, address)| *address == peer)?;
-    Some((endpoint, sock_diag::identity(message)?))
+    Some((endpoint, sock_diag::read_socket_id(message)?))
 }
 
 #[cfg(test)]

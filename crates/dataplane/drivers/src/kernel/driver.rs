@@ -16,11 +16,11 @@ use tracing::{info, warn};
 
 use super::{
     KernelState, KernelStatus, Mechanism, Settings, attachment::detach, balancer::Balancer,
-    closing, host_test::lost_hosts,
+    closing, host_probe::unreachable_hosts,
 };
 use proxy::{
     bpf::KernelError,
-    plane::{Counters, Detail, NextCheck, Plane, Report, Schedule, Served},
+    plane::{Counters, NextCheck, Plane, PlaneDetail, Report, Schedule, ServedRoutes},
 };
 use routes::View;
 
@@ -28,7 +28,7 @@ use routes::View;
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 /// Retry delay after the kernel has rejected the programs. Other requirements are cheap to test, so
 /// every check tests them.
-const LOAD_PAUSE: Duration = Duration::from_secs(30);
+const LOAD_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The kernel data plane.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ pub struct KernelPlane {
     /// Socket map of an attachment that was removed externally, kept for the next attachment.
     sockets: Option<Arc<MapData>>,
     /// The running reachability probe of hosts that have no agent; at most one at a time.
-    host_test: JoinSet<BTreeSet<IpAddr>>,
+    host_probe: JoinSet<BTreeSet<IpAddr>>,
     closing: Option<JoinHandle<()>>,
     attach_due: Instant,
     count_due: Instant,
@@ -56,7 +56,7 @@ impl KernelPlane {
             view: None,
             balancer: None,
             sockets: None,
-            host_test: JoinSet::new(),
+            host_probe: JoinSet::new(),
             closing: None,
             attach_due: Instant::now(),
             count_due: Instant::now(),
@@ -80,14 +80,14 @@ impl KernelPlane {
         self.status.cannot_close = !closing::is_supported();
         self.update(view);
         if let Some(balancer) = &self.balancer {
-            balancer.attachment.remove_others();
+            balancer.attachment.detach_other_versions();
         }
     }
 
     /// Leaves all services to the built-in proxy.
     fn fall_back(&mut self, error: &KernelError) {
-        if error.is_of_loader() {
-            self.attach_due = Instant::now() + LOAD_PAUSE;
+        if error.is_loader_error() {
+            self.attach_due = Instant::now() + LOAD_RETRY_DELAY;
         }
         if self.status.state != KernelState::Unusable {
             // Detach the programs of an earlier agent, which would keep using their last endpoints.
@@ -130,13 +130,13 @@ impl KernelPlane {
         status.services = balancer.tables.len();
         status.left_to_builtin = Arc::new(balancer.ineligible());
 
-        let lost = self.host_test.try_join_next().and_then(Result::ok);
+        let lost = self.host_probe.try_join_next().and_then(Result::ok);
         let removed_endpoints = &mut balancer.removed_endpoints;
-        removed_endpoints.follow_host(&view.host);
+        removed_endpoints.record_local_addresses(&view.host);
         removed_endpoints.recheck(&view.catalog, &lost.unwrap_or_default(), began);
         status.dead_endpoints = removed_endpoints.dead_count();
         if self.closing.as_ref().is_none_or(JoinHandle::is_finished) {
-            let dead = removed_endpoints.next_closing();
+            let dead = removed_endpoints.take_endpoints_to_close();
             if !dead.is_empty() && !status.cannot_close {
                 let sockets = balancer.attachment.sockets.clone();
                 self.closing = Some(sys::task::spawn_blocking(move || {
@@ -181,9 +181,9 @@ impl Plane for KernelPlane {
         let hosts = balancer
             .removed_endpoints
             .hosts_without_agent(&view.catalog);
-        if self.host_test.is_empty() && !hosts.is_empty() {
-            let test = lost_hosts(hosts, self.settings.gossip_port);
-            sys::task::spawn_in(&mut self.host_test, test);
+        if self.host_probe.is_empty() && !hosts.is_empty() {
+            let test = unreachable_hosts(hosts, self.settings.gossip_port);
+            sys::task::spawn_in(&mut self.host_probe, test);
         }
         self.update(&view);
         None
@@ -198,9 +198,9 @@ impl Plane for KernelPlane {
     /// Reports every view as served: a service that the kernel rejects is removed from the maps, so
     /// its clients reach the built-in proxy.
     fn report(&self) -> Report {
-        let served = Served {
+        let served = ServedRoutes {
             routes: self.view.as_ref().map_or(0, |view| view.routes.number),
-            ..Served::default()
+            ..ServedRoutes::default()
         };
         let problem = self.problem.as_ref();
         let status = KernelStatus {
@@ -210,8 +210,8 @@ impl Plane for KernelPlane {
         };
         Report {
             served: Some(served),
-            trouble: problem.cloned(),
-            detail: Detail::Kernel(Arc::new(status)),
+            error: problem.cloned(),
+            detail: PlaneDetail::Kernel(Arc::new(status)),
         }
     }
 

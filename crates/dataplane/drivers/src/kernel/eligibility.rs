@@ -46,7 +46,7 @@ pub(super) enum IneligibleReason {
 }
 
 /// Returns the reason why the kernel can serve nothing at this bind address; `None` if it can.
-pub(super) fn unusable(bind: IpAddr) -> Option<&'static str> {
+pub(super) fn unusable_bind_reason(bind: IpAddr) -> Option<&'static str> {
     if bind.is_unspecified() {
         return Some("a wildcard address would capture connections meant for other programs");
     }
@@ -59,7 +59,7 @@ pub(super) fn unusable(bind: IpAddr) -> Option<&'static str> {
 ///
 /// # Errors
 /// The reason why the kernel cannot serve the route.
-pub(super) fn endpoints(
+pub(super) fn weighted_endpoints(
     bind: IpAddr,
     port: u16,
     reserved: &[u16],
@@ -130,7 +130,7 @@ mod tests {
     fn decide(bind: &str, addresses: &[(&str, u8)]) -> Result<usize, IneligibleReason> {
         let unlistened = BTreeSet::from(["10.0.0.9:80".parse().unwrap()]);
         let bind = bind.parse().unwrap();
-        Ok(endpoints(bind, 10_000, &[7777], &unlistened, &route(addresses))?.len())
+        Ok(weighted_endpoints(bind, 10_000, &[7777], &unlistened, &route(addresses))?.len())
     }
 
     #[test]
@@ -157,13 +157,13 @@ mod tests {
         }
         let none = BTreeSet::new();
         let fine = route(&[("10.0.0.1:80", 1)]);
-        let own = endpoints(v4.parse().unwrap(), 7777, &[7777], &none, &fine);
+        let own = weighted_endpoints(v4.parse().unwrap(), 7777, &[7777], &none, &fine);
         assert_eq!(own, Err(IneligibleReason::Reserved));
     }
 
     #[test]
     fn shared_bind_addresses_are_unusable() {
-        let is_usable = |bind: &str| unusable(bind.parse().unwrap()).is_none();
+        let is_usable = |bind: &str| unusable_bind_reason(bind.parse().unwrap()).is_none();
         assert!(is_usable("192.168.168.168") && is_usable("fd00::168"));
         for bind in ["0.0.0.0", "::", "127.0.0.1", "::1"] {
             assert!(!is_usable(bind), "{bind}");

@@ -19,9 +19,9 @@ use tracing::debug;
 use net::linux::nft::{
     batch::Batch,
     expressions::{META_FAMILY, META_INPUT_KIND, NETWORK_HEADER, TRANSPORT_HEADER},
-    kept_table::KeptTable,
+    managed_table::ManagedTable,
     socket::Nft,
-    table::{Ruleset, location, remove_table, rules},
+    table::{Ruleset, encode_socket_address, remove_table, rules},
 };
 use proxy::nft::table_names::table_name;
 
@@ -29,7 +29,7 @@ const CHAIN: &str = "postrouting";
 const SET: &str = "endpoints";
 const COMMENT: &str = "sidecar: connections from networks behind this host";
 /// Kinds of the interfaces that lead to other network namespaces of this machine, as the kernel names them in 16 bytes.
-const KINDS: [&[u8; 16]; 2] = [
+const CONTAINER_INTERFACE_KINDS: [&[u8; 16]; 2] = [
     b"bridge\0\0\0\0\0\0\0\0\0\0",
     b"veth\0\0\0\0\0\0\0\0\0\0\0\0",
 ];
@@ -37,7 +37,7 @@ const KINDS: [&[u8; 16]; 2] = [
 /// The nf_tables table that masquerades connections to remote endpoints.
 #[derive(Debug)]
 pub(super) struct Masquerade {
-    table: KeptTable,
+    table: ManagedTable,
     bind: IpAddr,
 }
 
@@ -45,7 +45,7 @@ impl Masquerade {
     pub(super) fn new(bind: IpAddr, gossip_port: u16) -> Self {
         let table = name(gossip_port);
         Self {
-            table: KeptTable::new(Ruleset { table, bind }, SET, fill),
+            table: ManagedTable::new(Ruleset { table, bind }, SET, write_rules),
             bind,
         }
     }
@@ -53,10 +53,10 @@ impl Masquerade {
     /// Sets the table's remote endpoints, and repairs changes by other programs. Errors are only
     /// logged, as most networks do not need masquerading.
     pub(super) fn update(&mut self, endpoints: impl Iterator<Item = SocketAddr>) {
-        if !forwards(self.bind) {
+        if !is_forwarding_enabled(self.bind) {
             return;
         }
-        let elements = endpoints.map(|endpoint| (location(endpoint), Vec::new()));
+        let elements = endpoints.map(|endpoint| (encode_socket_address(endpoint), Vec::new()));
         let updated = self.table.update(Some(elements.collect()));
         if let Err(error) = updated.and_then(|()| self.table.restore()) {
             debug!(%error, "cannot translate the source of connections from other networks");
@@ -65,18 +65,18 @@ impl Masquerade {
 }
 
 /// Writes the rules of the table.
-fn fill(ruleset: &Ruleset, batch: &mut Batch) {
+fn write_rules(ruleset: &Ruleset, batch: &mut Batch) {
     ruleset.add_chain(batch, CHAIN, "nat", 4, 90);
-    ruleset.add_set(batch, SET, ruleset.location_type(), None);
+    ruleset.add_set(batch, SET, ruleset.socket_address_type(), None);
     let (offset, length) = ruleset.destination_field();
-    for kind in KINDS {
+    for kind in CONTAINER_INTERFACE_KINDS {
         ruleset.add_rule(batch, CHAIN, COMMENT, &|rule| {
             // Packets of this host have no input interface, and do not match.
             rule.meta(META_INPUT_KIND).equals(kind);
             rule.meta(META_FAMILY).equals(&[ruleset.family()]);
             rule.payload(NETWORK_HEADER, offset, length)
-                .payload_into(ruleset.behind_address(), TRANSPORT_HEADER, 2, 2)
-                .is_in(SET)
+                .payload_into(ruleset.register_after_address(), TRANSPORT_HEADER, 2, 2)
+                .is_in_set(SET)
                 .masquerade();
         });
     }
@@ -101,7 +101,7 @@ pub(super) fn remove(gossip_port: u16) {
 }
 
 /// Whether this host forwards packets.
-fn forwards(bind: IpAddr) -> bool {
+fn is_forwarding_enabled(bind: IpAddr) -> bool {
     let setting = match bind {
         IpAddr::V4(_) => "/proc/sys/net/ipv4/ip_forward",
         IpAddr::V6(_) => "/proc/sys/net/ipv6/conf/all/forwarding",

@@ -10,7 +10,7 @@
 //! - `balancer` writes routes to the BPF maps in `tables`, using the pure modules `eligibility` and
 //!   `round_robin`.
 //! - `calls` reads the connection counts by client and service.
-//! - `removed_endpoints`, `host_test` and `closing` find dead endpoints and close their
+//! - `removed_endpoints`, `host_probe` and `closing` find dead endpoints and close their
 //!   connections.
 //! - `masquerade` applies source NAT to connections from networks behind this host.
 //!
@@ -33,7 +33,7 @@ mod driver;
 #[cfg(target_os = "linux")]
 mod eligibility;
 #[cfg(target_os = "linux")]
-pub mod host_test;
+pub mod host_probe;
 #[cfg(target_os = "linux")]
 mod masquerade;
 #[cfg(target_os = "linux")]
@@ -47,7 +47,7 @@ use std::{net::IpAddr, path::PathBuf};
 
 #[cfg(target_os = "linux")]
 pub use self::{
-    attachment::{can_detach, check_requirements, detach, hidden_programs, try_detach},
+    attachment::{can_detach, check_requirements, detach, hidden_programs_warning, try_detach},
     driver::KernelPlane,
 };
 pub use proxy::plane::status::kernel::{

@@ -19,7 +19,7 @@ const DEAD_ENDPOINT_TTL: Duration = Duration::from_secs(23 * 3600);
 const DEAD_ENDPOINTS_MAX: usize = 8192;
 /// How many times the connections to a dead endpoint are closed. The second round catches
 /// connections that were still being opened when the endpoint died.
-const CLOSINGS: u8 = 2;
+const CLOSE_ROUNDS: u8 = 2;
 
 /// An endpoint with its service.
 pub type ServiceEndpoint = (PortKey, SocketAddr);
@@ -41,7 +41,7 @@ pub struct RemovedEndpoints {
 
 impl RemovedEndpoints {
     /// Records the local addresses that endpoints use in place of this host's advertised address.
-    pub(super) fn follow_host(&mut self, host: &LocalHost) {
+    pub(super) fn record_local_addresses(&mut self, host: &LocalHost) {
         let local = host
             .local_ports
             .values()
@@ -52,7 +52,7 @@ impl RemovedEndpoints {
 
     /// Returns the addresses under which an endpoint may appear in the catalog: its own, and the
     /// advertised one.
-    fn announced(&self, address: SocketAddr) -> impl Iterator<Item = SocketAddr> + use<> {
+    fn catalog_addresses(&self, address: SocketAddr) -> impl Iterator<Item = SocketAddr> + use<> {
         let advertised = self.advertised.get(&address.ip());
         let advertised = advertised.map(|ip| SocketAddr::new(*ip, address.port()));
         [address].into_iter().chain(advertised)
@@ -71,9 +71,12 @@ impl RemovedEndpoints {
         snapshot: &Snapshot,
         now: Instant,
     ) {
-        let holders = holders(snapshot);
+        let holders = instances_by_address(snapshot);
         for endpoint in endpoints {
-            match self.announced(endpoint.1).find_map(|at| holders.get(&at)) {
+            match self
+                .catalog_addresses(endpoint.1)
+                .find_map(|at| holders.get(&at))
+            {
                 Some(instance) => self.add(endpoint, instance.clone()),
                 None => self.mark_dead(endpoint, now),
             }
@@ -92,8 +95,8 @@ impl RemovedEndpoints {
         let ended = self.lingering.iter().filter(|((_, address), instance)| {
             lost_hosts.contains(&address.ip())
                 || !self
-                    .announced(*address)
-                    .any(|at| holds(snapshot, instance, at))
+                    .catalog_addresses(*address)
+                    .any(|at| should_linger(snapshot, instance, at))
         });
         for endpoint in ended.map(|(endpoint, _)| *endpoint).collect::<Vec<_>>() {
             self.mark_dead(endpoint, now);
@@ -112,7 +115,7 @@ impl RemovedEndpoints {
     }
 
     /// Returns the endpoints whose connections are to be closed now.
-    pub fn next_closing(&mut self) -> BTreeSet<ServiceEndpoint> {
+    pub fn take_endpoints_to_close(&mut self) -> BTreeSet<ServiceEndpoint> {
         let endpoints = self.closings.keys().copied().collect();
         self.closings.retain(|_, remaining| {
             *remaining -= 1;
@@ -143,11 +146,11 @@ impl RemovedEndpoints {
     fn mark_dead(&mut self, endpoint: ServiceEndpoint, now: Instant) {
         self.lingering.remove(&endpoint);
         self.dead.insert(endpoint, now);
-        self.closings.insert(endpoint, CLOSINGS);
+        self.closings.insert(endpoint, CLOSE_ROUNDS);
     }
 }
 
-fn is_there(service: &Service) -> bool {
+fn is_alive_or_draining(service: &Service) -> bool {
     matches!(service.status, Status::Alive | Status::Draining)
 }
 
@@ -160,11 +163,11 @@ fn addresses(service: &Service) -> impl Iterator<Item = SocketAddr> {
 
 /// Whether connections to an endpoint that has left its route should stay open. They always do if
 /// its host has no agent, as nothing could then report that the instance has stopped.
-fn holds(snapshot: &Snapshot, (hostname, id): &InstanceKey, address: SocketAddr) -> bool {
+fn should_linger(snapshot: &Snapshot, (hostname, id): &InstanceKey, address: SocketAddr) -> bool {
     let service = snapshot.service(hostname, id);
     !has_agent(snapshot, hostname)
         || service.is_some_and(|service| {
-            is_there(service) && addresses(service).any(|own| own == address)
+            is_alive_or_draining(service) && addresses(service).any(|own| own == address)
         })
 }
 
@@ -173,10 +176,10 @@ fn has_agent(snapshot: &Snapshot, hostname: &str) -> bool {
 }
 
 /// Instance at each address.
-fn holders(snapshot: &Snapshot) -> HashMap<SocketAddr, InstanceKey> {
+fn instances_by_address(snapshot: &Snapshot) -> HashMap<SocketAddr, InstanceKey> {
     let services = snapshot.services();
-    let there =
-        services.filter(|service| is_there(service) || !has_agent(snapshot, &service.hostname));
+    let there = services
+        .filter(|service| is_alive_or_draining(service) || !has_agent(snapshot, &service.hostname));
     there
         .flat_map(|service| {
             addresses(service)

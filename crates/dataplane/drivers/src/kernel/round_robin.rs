@@ -9,21 +9,21 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 /// Maximum number of slots per round-robin cycle, unless there are more endpoints. Weights that
 /// need more are rounded.
-const TURNS_MAX: u64 = 1024;
+const SLOTS_MAX: u64 = 1024;
 
 /// The weighted round-robin cycle of one service.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Turns {
+pub(super) struct RoundRobin {
     /// The endpoint in each slot of the cycle.
     pub(super) order: Vec<SocketAddr>,
     /// Number of slots of each endpoint: its weight, reduced to lowest terms.
     pub(super) weights: BTreeMap<SocketAddr, u64>,
 }
 
-impl Turns {
+impl RoundRobin {
     /// Builds the cycle. There must be at least one endpoint, and all weights must be at least 1.
     pub(super) fn new(weights: &BTreeMap<SocketAddr, u8>) -> Self {
-        let weights = lowest(weights);
+        let weights = reduce_weights(weights);
         let mut order: Vec<(u64, SocketAddr)> = weights
             .iter()
             .flat_map(|(address, weight)| {
@@ -43,12 +43,12 @@ impl Turns {
         self.weights.keys().copied()
     }
 
-    pub(super) fn has(&self, address: SocketAddr) -> bool {
+    pub(super) fn contains(&self, address: SocketAddr) -> bool {
         self.weights.contains_key(&address)
     }
 }
 
-fn lowest(weights: &BTreeMap<SocketAddr, u8>) -> BTreeMap<SocketAddr, u64> {
+fn reduce_weights(weights: &BTreeMap<SocketAddr, u8>) -> BTreeMap<SocketAddr, u64> {
     let divisor = weights
         .values()
         .fold(0, |a, b| gcd(a, u64::from(*b)))
@@ -58,8 +58,8 @@ fn lowest(weights: &BTreeMap<SocketAddr, u8>) -> BTreeMap<SocketAddr, u64> {
     weights
         .map(|(address, weight)| {
             let weight = u64::from(*weight) / divisor;
-            let weight = if total > TURNS_MAX {
-                (weight * TURNS_MAX + total / 2) / total
+            let weight = if total > SLOTS_MAX {
+                (weight * SLOTS_MAX + total / 2) / total
             } else {
                 weight
             };
@@ -76,9 +76,9 @@ fn gcd(a: u64, b: u64) -> u64 {
 mod tests {
     use super::*;
 
-    fn turns(weights: &[u8]) -> Turns {
+    fn turns(weights: &[u8]) -> RoundRobin {
         let addresses = (0..=255).map(|host| SocketAddr::from(([10, 0, 0, host], 80)));
-        Turns::new(&addresses.zip(weights.iter().copied()).collect())
+        RoundRobin::new(&addresses.zip(weights.iter().copied()).collect())
     }
 
     fn order(weights: &[u8]) -> String {

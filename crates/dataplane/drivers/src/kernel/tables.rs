@@ -34,14 +34,14 @@ const OPEN_CALLS: &str = "open_calls";
 /// Maximum numbers of map entries. The kernel allocates 16 bytes per entry up front, and the rest
 /// on use.
 const SERVICES_MAX: u32 = 16_384;
-const TURNS_MAX: u32 = 131_072;
+const SLOTS_MAX: u32 = 131_072;
 const ENDPOINTS_MAX: u32 = 65_536;
 const CALLS_MAX: u32 = 8192;
 /// Each map's name and capacity. Socket storage maps have no capacity, as they grow with the
 /// sockets.
 pub(super) const MAPS: [(&str, Option<u32>); 7] = [
     (SERVICES, Some(SERVICES_MAX)),
-    (TURNS, Some(TURNS_MAX)),
+    (TURNS, Some(SLOTS_MAX)),
     (ENDPOINTS, Some(ENDPOINTS_MAX)),
     (SOCKETS, None),
     (CALLS, Some(CALLS_MAX)),
@@ -50,7 +50,7 @@ pub(super) const MAPS: [(&str, Option<u32>); 7] = [
 ];
 
 /// How long the round-robin slots of a replaced generation are kept.
-const FORMER_TTL: Duration = Duration::from_secs(1);
+const RETIRED_TTL: Duration = Duration::from_secs(1);
 /// `BPF_ANY` and `BPF_NOEXIST`.
 const ANY: u64 = 0;
 const NO_EXIST: u64 = 1;
@@ -60,14 +60,14 @@ type ServiceKey = [u8; 4];
 /// `struct service` in `program.c`.
 type ServiceValue = [u8; 24];
 /// Offset of `is_host_only` in `struct service`.
-const HOST_ONLY: usize = 16;
+const HOST_ONLY_OFFSET: usize = 16;
 /// `struct turn` in `program.c`: the key of one round-robin slot.
-type TurnKey = [u8; 16];
+type SlotKey = [u8; 16];
 /// `struct endpoint` in `program.c`.
 pub(super) type EndpointKey = [u8; 24];
 
 /// A BPF hash map. It is a trait so that tests can substitute an in-memory map.
-pub(super) trait Table<K, V>: std::fmt::Debug + Send + Sync {
+pub(super) trait BpfMap<K, V>: std::fmt::Debug + Send + Sync {
     fn keys(&self) -> Result<Vec<K>, MapError>;
     fn get(&self, key: &K) -> Result<V, MapError>;
     /// Inserts or updates an entry. Fails if the map is full.
@@ -75,7 +75,7 @@ pub(super) trait Table<K, V>: std::fmt::Debug + Send + Sync {
     fn remove(&mut self, key: &K) -> Result<(), MapError>;
 }
 
-impl<K, V> Table<K, V> for HashMap<MapData, K, V>
+impl<K, V> BpfMap<K, V> for HashMap<MapData, K, V>
 where
     K: Pod + std::fmt::Debug + Send + Sync,
     V: Pod + std::fmt::Debug + Send + Sync,
@@ -103,16 +103,16 @@ pub(super) fn open<K: Pod, V: Pod>(path: PathBuf) -> Result<HashMap<MapData, K, 
 
 /// The BPF maps of one attachment, with a copy of the services written to them.
 #[derive(Debug)]
-pub(super) struct Tables {
-    services: Box<dyn Table<ServiceKey, ServiceValue>>,
-    turns: Box<dyn Table<TurnKey, EndpointKey>>,
-    endpoints: Box<dyn Table<EndpointKey, u64>>,
+pub(super) struct BpfMaps {
+    services: Box<dyn BpfMap<ServiceKey, ServiceValue>>,
+    turns: Box<dyn BpfMap<SlotKey, EndpointKey>>,
+    endpoints: Box<dyn BpfMap<EndpointKey, u64>>,
     written: BTreeMap<PortKey, WrittenService>,
     /// Newest generation.
     generation: u64,
     /// Replaced generations that await removal: time of replacement, generation, and number of
     /// slots.
-    former: VecDeque<(Instant, u64, usize)>,
+    retired: VecDeque<(Instant, u64, usize)>,
 }
 
 #[derive(Debug)]
@@ -122,7 +122,7 @@ struct WrittenService {
     is_host_only: bool,
 }
 
-impl Tables {
+impl BpfMaps {
     /// Opens the maps that are pinned in `directory`, with the content that an earlier agent has left.
     pub(super) fn open(directory: &Path) -> Result<Self, MapError> {
         let mut tables = Self {
@@ -131,7 +131,7 @@ impl Tables {
             endpoints: Box::new(open(directory.join(ENDPOINTS))?),
             written: BTreeMap::new(),
             generation: 0,
-            former: VecDeque::new(),
+            retired: VecDeque::new(),
         };
         tables.read()?;
         Ok(tables)
@@ -142,7 +142,7 @@ impl Tables {
         for key in self.services.keys()? {
             let (generation, count, is_host_only) = decode_service(&self.services.get(&key)?);
             let turns = (0..count).map_while(|number| {
-                let endpoint = self.turns.get(&turn_key(generation, number)).ok()?;
+                let endpoint = self.turns.get(&slot_key(generation, number)).ok()?;
                 Some(decode_endpoint(&endpoint).1)
             });
             let order = turns.collect();
@@ -156,7 +156,7 @@ impl Tables {
             current.insert(generation);
         }
         let keys = self.turns.keys()?;
-        let is_orphan = |key: &&TurnKey| !current.contains(&turn_generation(key));
+        let is_orphan = |key: &&SlotKey| !current.contains(&slot_generation(key));
         for key in keys.iter().filter(is_orphan) {
             self.turns.remove(key)?;
         }
@@ -204,7 +204,7 @@ impl Tables {
             // Remove the service altogether, as its previous endpoints are out of date.
             self.remove(port)?;
             // No BPF program has seen the new slots, so they can be removed at once.
-            self.remove_turns(generation, order.len())?;
+            self.remove_slots(generation, order.len())?;
             self.remove_endpoints(port, order)?;
             return Err(error);
         }
@@ -234,14 +234,14 @@ impl Tables {
             // An existing endpoint keeps its count.
             let endpoint = endpoint_key(port, *address);
             match self.endpoints.insert(endpoint, 0, NO_EXIST) {
-                Err(error) if is_known(&error) => {}
+                Err(error) if is_already_present(&error) => {}
                 outcome => outcome?,
             }
         }
         for (number, address) in order.iter().enumerate() {
             let endpoint = endpoint_key(port, *address);
             self.turns
-                .insert(turn_key(generation, number), endpoint, ANY)?;
+                .insert(slot_key(generation, number), endpoint, ANY)?;
         }
         let service = encode_service(generation, order.len(), is_host_only);
         self.services.insert(service_key(port), service, ANY)
@@ -261,7 +261,7 @@ impl Tables {
     /// Removes the endpoints that a service no longer has. Its old slots are only queued for
     /// removal, as BPF programs may still read them.
     fn retire(&mut self, port: PortKey, before: WrittenService) -> Result<(), MapError> {
-        self.former
+        self.retired
             .push_back((Instant::now(), before.generation, before.order.len()));
         let current = self.written.get(&port);
         let current = current.map_or(&[][..], |service| &service.order);
@@ -281,20 +281,20 @@ impl Tables {
         Ok(())
     }
 
-    fn remove_turns(&mut self, generation: u64, count: usize) -> Result<(), MapError> {
+    fn remove_slots(&mut self, generation: u64, count: usize) -> Result<(), MapError> {
         for number in 0..count {
-            ignore_missing(self.turns.remove(&turn_key(generation, number)))?;
+            ignore_missing(self.turns.remove(&slot_key(generation, number)))?;
         }
         Ok(())
     }
 
-    /// Removes the slots of generations that were replaced at least [`FORMER_TTL`] ago.
+    /// Removes the slots of generations that were replaced at least [`RETIRED_TTL`] ago.
     pub(super) fn expire(&mut self, now: Instant) -> Result<(), MapError> {
-        while let Some(&(since, generation, count)) = self.former.front()
-            && now.saturating_duration_since(since) >= FORMER_TTL
+        while let Some(&(since, generation, count)) = self.retired.front()
+            && now.saturating_duration_since(since) >= RETIRED_TTL
         {
-            self.former.pop_front();
-            self.remove_turns(generation, count)?;
+            self.retired.pop_front();
+            self.remove_slots(generation, count)?;
         }
         Ok(())
     }
@@ -315,7 +315,7 @@ fn ignore_missing(outcome: Result<(), MapError>) -> Result<(), MapError> {
     }
 }
 
-fn is_known(error: &MapError) -> bool {
+fn is_already_present(error: &MapError) -> bool {
     system_error(error) == Some(io::ErrorKind::AlreadyExists)
 }
 
@@ -352,7 +352,7 @@ fn encode_service(generation: u64, turns: usize, is_host_only: bool) -> ServiceV
     value[..8].copy_from_slice(&generation.to_ne_bytes());
     value[8..12].copy_from_slice(&turns.to_ne_bytes());
     value[12..16].copy_from_slice(&next.to_ne_bytes());
-    value[HOST_ONLY] = is_host_only.into();
+    value[HOST_ONLY_OFFSET] = is_host_only.into();
     value
 }
 
@@ -362,10 +362,14 @@ fn decode_service(value: &ServiceValue) -> (u64, usize, bool) {
     generation.copy_from_slice(&value[..8]);
     turns.copy_from_slice(&value[8..12]);
     let turns = usize::try_from(u32::from_ne_bytes(turns)).unwrap_or_default();
-    (u64::from_ne_bytes(generation), turns, value[HOST_ONLY] != 0)
+    (
+        u64::from_ne_bytes(generation),
+        turns,
+        value[HOST_ONLY_OFFSET] != 0,
+    )
 }
 
-fn turn_key(generation: u64, number: usize) -> TurnKey {
+fn slot_key(generation: u64, number: usize) -> SlotKey {
     let number = u32::try_from(number).unwrap_or(u32::MAX);
     let mut key = [0; 16];
     key[..8].copy_from_slice(&generation.to_ne_bytes());
@@ -373,7 +377,7 @@ fn turn_key(generation: u64, number: usize) -> TurnKey {
     key
 }
 
-fn turn_generation(key: &TurnKey) -> u64 {
+fn slot_generation(key: &SlotKey) -> u64 {
     key.first_chunk().copied().map_or(0, u64::from_ne_bytes)
 }
 
@@ -403,12 +407,12 @@ pub(super) mod tests {
 
     /// A table of a limited size.
     #[derive(Debug)]
-    pub(in super::super) struct Limited<K, V>(
+    pub(in super::super) struct BoundedMap<K, V>(
         pub(in super::super) BTreeMap<K, V>,
         pub(in super::super) usize,
     );
 
-    impl<K, V> Table<K, V> for Limited<K, V>
+    impl<K, V> BpfMap<K, V> for BoundedMap<K, V>
     where
         K: Ord + Copy + std::fmt::Debug + Send + Sync,
         V: Copy + std::fmt::Debug + Send + Sync,
@@ -440,13 +444,13 @@ pub(super) mod tests {
 
     #[test]
     fn service_that_does_not_fit_leaves_no_entries() {
-        let mut tables = Tables {
-            services: Box::new(Limited(BTreeMap::new(), 8)),
-            turns: Box::new(Limited(BTreeMap::new(), 4)),
-            endpoints: Box::new(Limited(BTreeMap::new(), 8)),
+        let mut tables = BpfMaps {
+            services: Box::new(BoundedMap(BTreeMap::new(), 8)),
+            turns: Box::new(BoundedMap(BTreeMap::new(), 4)),
+            endpoints: Box::new(BoundedMap(BTreeMap::new(), 8)),
             written: BTreeMap::new(),
             generation: 0,
-            former: VecDeque::new(),
+            retired: VecDeque::new(),
         };
         let [web, other] = [80, 81].map(|port| (Protocol::Tcp, port));
         let at = |number| SocketAddr::from(([10, 0, 0, number], 8080));
@@ -461,7 +465,7 @@ pub(super) mod tests {
         }
         assert!(!tables.set(web, &[], false).unwrap());
         // The previous generation's slot occupies the map until it expires.
-        tables.expire(Instant::now() + FORMER_TTL).unwrap();
+        tables.expire(Instant::now() + RETIRED_TTL).unwrap();
         assert!(tables.set(web, &[at(2), at(3)], false).unwrap());
         assert_eq!(tables.services.keys().unwrap().len(), 2);
     }
@@ -481,6 +485,6 @@ pub(super) mod tests {
         assert_eq!(value[..8], [7, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(value[8..16], [3, 0, 0, 0, 1, 0, 0, 0]);
         assert_eq!(decode_service(&value), (7, 3, true));
-        assert_eq!(turn_generation(&turn_key(7, 3)), 7);
+        assert_eq!(slot_generation(&slot_key(7, 3)), 7);
     }
 }

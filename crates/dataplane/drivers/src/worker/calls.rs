@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use problem::{Problem, Reporter};
 use proxy::{
     builtin::BuiltinPlane,
-    calls::{Histogram, Reading, Readout},
+    calls::{CallSample, Histogram, ReadingContext},
     plane::{Counters, Plane as _},
 };
 use sys::lock;
@@ -20,33 +20,33 @@ use tokio::{sync::mpsc, time::timeout};
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of replies that wait for the next reading because they came late.
-const LATE_MAX: usize = 8;
+const LATE_REPLIES_MAX: usize = 8;
 
 /// Reads the call counters of a worker process over its control connection.
 #[derive(Debug)]
 pub(super) struct RemoteCounters {
-    /// Sends a request for counts to the worker; the value is [`Reading::has_host_network`].
+    /// Sends a request for counts to the worker; the value is [`ReadingContext::has_host_network`].
     requests_tx: mpsc::Sender<bool>,
-    replies_rx: tokio::sync::Mutex<mpsc::Receiver<Readout>>,
+    replies_rx: tokio::sync::Mutex<mpsc::Receiver<CallSample>>,
     hang: Arc<Mutex<Reporter>>,
 }
 
 /// Delivers a worker's replies to [`RemoteCounters`].
 #[derive(Debug)]
-pub(super) struct Replies {
-    replies_tx: mpsc::Sender<Readout>,
+pub(super) struct ReplySender {
+    replies_tx: mpsc::Sender<CallSample>,
     hang: Arc<Mutex<Reporter>>,
 }
 
-impl Replies {
-    pub(super) fn receive(&self, readout: Readout) {
+impl ReplySender {
+    pub(super) fn receive(&self, readout: CallSample) {
         lock(&self.hang).set([]);
         let _ = self.replies_tx.try_send(readout);
     }
 }
 
 /// Adds the remedy for a worker that does not respond.
-pub(super) fn unresponsive(problem: Problem) -> Problem {
+pub(super) fn with_unresponsive_remedy(problem: Problem) -> Problem {
     problem
         .fix("kill the proxy process so that the agent starts a new one (open connections are closed)")
         .run("sudo pkill -KILL -f '^sidecar proxy-worker'")
@@ -55,24 +55,27 @@ pub(super) fn unresponsive(problem: Problem) -> Problem {
 impl RemoteCounters {
     /// Returns the counters, and the channel ends with which the worker connection receives
     /// requests and delivers replies.
-    pub(super) fn new() -> (Self, mpsc::Receiver<bool>, Replies) {
+    pub(super) fn new() -> (Self, mpsc::Receiver<bool>, ReplySender) {
         let (requests_tx, requests_rx) = mpsc::channel(1);
-        let (replies_tx, replies_rx) = mpsc::channel(LATE_MAX);
+        let (replies_tx, replies_rx) = mpsc::channel(LATE_REPLIES_MAX);
         let counters = Self {
             requests_tx,
             replies_rx: replies_rx.into(),
             hang: Arc::default(),
         };
         let hang = counters.hang.clone();
-        (counters, requests_rx, Replies { replies_tx, hang })
+        (counters, requests_rx, ReplySender { replies_tx, hang })
     }
 }
 
 impl Counters for RemoteCounters {
-    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Readout, String>> {
+    fn take_calls<'a>(
+        &'a self,
+        reading: ReadingContext<'a>,
+    ) -> BoxFuture<'a, Result<CallSample, String>> {
         Box::pin(async move {
             let mut replies_rx = self.replies_rx.lock().await;
-            let mut late = Readout::default();
+            let mut late = CallSample::default();
             while let Ok(reply) = replies_rx.try_recv() {
                 late.add(reply);
             }
@@ -82,7 +85,7 @@ impl Counters for RemoteCounters {
             let reply = timeout(REPLY_TIMEOUT, replies_rx.recv()).await;
             let hang = reply.is_err().then(|| {
                 let problem = Problem::failed(BuiltinPlane::NAME, "the proxy process hangs");
-                unresponsive(
+                with_unresponsive_remedy(
                     problem.because(format!("it has not answered within {REPLY_TIMEOUT:?}")),
                 )
             });
@@ -100,7 +103,7 @@ impl Counters for RemoteCounters {
 }
 
 /// Clears the gauges of a late reply, which were valid only when it was sent.
-fn without_gauges(mut readout: Readout) -> Readout {
+fn without_gauges(mut readout: CallSample) -> CallSample {
     for calls in &mut readout.calls {
         (calls.open, calls.waiting) = (0, Histogram::default());
     }
@@ -119,7 +122,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn late_reply_adds_its_calls_but_not_its_open_connections() {
         let (counters, mut requests_rx, replies) = RemoteCounters::new();
-        let reading = Reading {
+        let reading = ReadingContext {
             routes: &routes::Routes::default(),
             has_host_network: true,
         };
@@ -131,9 +134,9 @@ mod tests {
         counters.take_calls(reading).await.unwrap_err();
         let mut reply = async |calls| {
             assert_eq!(requests_rx.recv().await, Some(true));
-            let readout = Readout {
+            let readout = CallSample {
                 calls: vec![calls],
-                ..Readout::default()
+                ..CallSample::default()
             };
             replies.receive(readout);
         };

@@ -24,8 +24,8 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::{info, warn};
 
 use super::{
-    OWN_EXECUTABLE, Settings, THREADS_VARIABLE, build,
-    calls::{RemoteCounters, Replies, unresponsive},
+    OWN_EXECUTABLE, Settings, THREADS_VARIABLE, build_id,
+    calls::{RemoteCounters, ReplySender, with_unresponsive_remedy},
     gossip_port,
     messages::{FromWorker, Hello, RoutesChange, ToWorker, read, write},
     socket::{self, SocketError},
@@ -36,7 +36,7 @@ use proxy::{
     plane::{Counters, NextCheck, Plane, Report},
 };
 use routes::{Routes, View};
-use sys::process::ends_with_parent;
+use sys::process::exits_with_parent;
 use sys::{backoff::Backoff, log::repeated_failure::RepeatedFailure};
 
 /// Timeout for a new worker to start serving, and for a running one to send its hello.
@@ -74,7 +74,7 @@ impl DriverError {
         );
         let problem = problem.because(self);
         match self {
-            Self::Timeout => unresponsive(problem),
+            Self::Timeout => with_unresponsive_remedy(problem),
             Self::Socket(_) => {
                 problem.fix("run one agent for each gossip port, always as the same user")
             }
@@ -110,7 +110,7 @@ enum ProxyState {
     /// No worker is connected; with the error of the last attempt.
     Down(Option<DriverError>),
     /// A worker is connected.
-    Up(Connection),
+    Up(WorkerConnection),
     /// The proxy runs in this process; with the task that passes tunnels to it.
     InAgent(
         Box<BuiltinPlane>,
@@ -119,7 +119,7 @@ enum ProxyState {
 }
 
 #[derive(Debug)]
-struct Connection {
+struct WorkerConnection {
     to: OwnedWriteHalf,
     sent: Option<Arc<Routes>>,
     status_rx: watch::Receiver<Arc<PlaneStatus>>,
@@ -165,7 +165,7 @@ impl Plane for WorkerPlane {
             ProxyState::Up(connection) => connection.status_rx.borrow().report(),
             ProxyState::InAgent(proxy, _) => proxy.report(),
             ProxyState::Down(error) => Report {
-                trouble: error.as_ref().map(DriverError::problem),
+                error: error.as_ref().map(DriverError::problem),
                 ..Arc::<PlaneStatus>::default().report()
             },
         }
@@ -224,7 +224,7 @@ impl WorkerPlane {
         match &mut self.state {
             ProxyState::Down(_) => self.restarts.pending(),
             ProxyState::InAgent(proxy, _) => proxy.apply(self.view.as_ref()?).await,
-            ProxyState::Up(Connection {
+            ProxyState::Up(WorkerConnection {
                 to, sent, request, ..
             }) => {
                 if let Some(request) = request.take()
@@ -257,7 +257,7 @@ impl WorkerPlane {
                 let (counters, requests_rx, replies) = RemoteCounters::new();
                 self.counters = Some(Arc::new(counters));
                 let receiver = sys::task::spawn(receive(from, self.write_log, status_tx, replies));
-                ProxyState::Up(Connection {
+                ProxyState::Up(WorkerConnection {
                     to,
                     sent: None,
                     status_rx,
@@ -279,24 +279,24 @@ impl WorkerPlane {
             }
             Err(error) => {
                 // Start the backoff before the next attempt.
-                self.restarts.delay();
+                self.restarts.next_deadline();
                 ProxyState::Down(Some(error))
             }
         }
     }
 
     fn disconnect(&mut self, error: &io::Error) -> NextCheck {
-        if self.exits.begins(Instant::now()) {
+        if self.exits.record_failure(Instant::now()) {
             warn!(%error, "the proxy process has exited; starting another");
         }
         self.state = ProxyState::Down(None);
-        Some(self.restarts.delay())
+        Some(self.restarts.next_deadline())
     }
 }
 
 /// Finds the worker of an earlier agent, and returns its open ports. Stops it instead unless
 /// `is_needed`.
-pub async fn predecessor(gossip_port: u16, is_needed: bool) -> Predecessor {
+pub async fn find_predecessor(gossip_port: u16, is_needed: bool) -> Predecessor {
     if !is_needed {
         stop_previous(gossip_port).await;
         return Predecessor::Absent;
@@ -318,7 +318,7 @@ pub async fn predecessor(gossip_port: u16, is_needed: bool) -> Predecessor {
         .iter()
         .filter(|(_, port)| port.listen == ListenState::Listening);
     Predecessor::Running(
-        open.map(|(number, port)| (*number, port.intake()))
+        open.map(|(number, port)| (*number, port.interception_mode()))
             .collect(),
     )
 }
@@ -408,7 +408,7 @@ async fn connect_or_start(settings: &Settings) -> Result<UnixStream, DriverError
 
 pub(super) fn worker_hello(settings: &Settings) -> Hello {
     Hello {
-        build: build(),
+        build: build_id(),
         // Settings are plain values, which always have a JSON form.
         settings: serde_json::to_value(settings).unwrap_or_default(),
         knows_programs: true,
@@ -446,7 +446,7 @@ async fn start_worker(
     if matches!(role, WorkerRole::Successor) {
         command.arg("--succeed");
     }
-    if ends_with_parent() {
+    if exits_with_parent() {
         command.arg("--with-parent");
     }
     let mut child = command
@@ -484,7 +484,7 @@ async fn receive(
     mut from: OwnedReadHalf,
     write_log: fn(&str),
     status_tx: watch::Sender<Arc<PlaneStatus>>,
-    replies: Replies,
+    replies: ReplySender,
 ) -> io::Error {
     loop {
         match read(&mut from).await {

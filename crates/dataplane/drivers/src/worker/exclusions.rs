@@ -29,29 +29,29 @@ use super::{
     messages::{read, write},
     socket,
 };
-use proxy::builtin::Acceptor;
+use proxy::builtin::TunnelAcceptor;
 
 /// Interval between attempts to open or connect to the socket, and between checks for expired
 /// invitations.
-const INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the previous worker may still hold the socket. After that, another process is assumed
 /// to have taken its name.
-const SOCKET_PATIENCE: Duration = Duration::from_secs(5);
+const SOCKET_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-fn name(gossip_port: u16) -> String {
+fn socket_name(gossip_port: u16) -> String {
     format!("sidecar-exclusions-{gossip_port}")
 }
 
 /// Runs in a replaced worker: applies the exclusions sent by all later workers, for ever.
-pub(super) async fn follow(gossip_port: u16, acceptor: Acceptor) {
+pub(super) async fn follow(gossip_port: u16, acceptor: TunnelAcceptor) {
     loop {
-        let stream = socket::connect(&name(gossip_port)).ok();
+        let stream = socket::connect(&socket_name(gossip_port)).ok();
         if let Some(Ok(mut stream)) = stream.map(UnixStream::from_std) {
             while let Ok(trust) = read(&mut stream).await {
-                acceptor.exclude(&trust);
+                acceptor.apply_revocations(&trust);
             }
         }
-        sleep(INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -63,7 +63,7 @@ pub(super) fn enforce(
     end: CancellationToken,
 ) -> impl Future<Output = ()> {
     let inherited = views_rx.borrow().routes.clone();
-    let mut admitted = Admitted::of(&inherited.tunnels.trust);
+    let mut admitted = AdmittedPeers::from_inherited(&inherited.tunnels.trust);
     let peer_ports = peer_ports(&inherited, gossip_port);
     drop(inherited);
     async move {
@@ -71,39 +71,41 @@ pub(super) fn enforce(
         let mut listener = None;
         loop {
             if listener.is_none() {
-                listener = socket::listen(&name(gossip_port))
+                listener = socket::listen(&socket_name(gossip_port))
                     .and_then(socket::adopt)
                     .ok();
             }
             let tunnels = views_rx.borrow_and_update().routes.tunnels.clone();
-            if let Some(excluded) = admitted.follow(&tunnels.trust, SystemTime::now().into()) {
-                let search = Search {
+            if let Some(excluded) =
+                admitted.remove_excluded(&tunnels.trust, SystemTime::now().into())
+            {
+                let search = OldWorkerScan {
                     gossip_port,
                     peer_ports: match excluded {
-                        Excluded::Host => peer_ports.clone(),
+                        ExcludedPeer::Host => peer_ports.clone(),
                         // Tunnels are never opened to a guest, so no outgoing port matters.
-                        Excluded::Guest => BTreeSet::new(),
+                        ExcludedPeer::Guest => BTreeSet::new(),
                     },
-                    can_tell: listener.is_some() || started.elapsed() < SOCKET_PATIENCE,
+                    can_notify: listener.is_some() || started.elapsed() < SOCKET_GRACE_PERIOD,
                 };
-                blocking(move || search.stop_untold()).await;
+                blocking(move || search.stop_unnotified_workers()).await;
             }
             let accepting =
                 async { Some(socket::accept_trusted(listener.as_ref()?, &mut failure).await) };
             tokio::select! {
                 () = end.cancelled() => return,
                 Some(stream) = accepting => {
-                    sys::task::spawn(tell(stream, views_rx.clone(), end.clone()));
+                    sys::task::spawn(send_exclusions(stream, views_rx.clone(), end.clone()));
                 }
                 Ok(()) = views_rx.changed() => {}
-                () = sleep(INTERVAL), if listener.is_none() || admitted.has_guests() => {}
+                () = sleep(POLL_INTERVAL), if listener.is_none() || admitted.has_guests() => {}
             }
         }
     }
 }
 
 /// Sends the exclusions to one replaced worker, until it exits or this worker is replaced.
-async fn tell(
+async fn send_exclusions(
     mut stream: UnixStream,
     mut views_rx: watch::Receiver<Arc<View>>,
     end: CancellationToken,
@@ -151,7 +153,7 @@ fn peer_ports(routes: &Routes, gossip_port: u16) -> BTreeSet<u16> {
 
 /// Kind of a peer that earlier workers may have admitted, and that is no longer valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Excluded {
+enum ExcludedPeer {
     Guest,
     /// A host was excluded, and possibly guests too.
     Host,
@@ -159,10 +161,10 @@ enum Excluded {
 
 /// The peers that earlier workers may have admitted: all hosts but the expelled ones, and the guests of that time. Pure.
 #[derive(Debug)]
-struct Admitted(TunnelTrust);
+struct AdmittedPeers(TunnelTrust);
 
-impl Admitted {
-    fn of(inherited: &TunnelTrust) -> Self {
+impl AdmittedPeers {
+    fn from_inherited(inherited: &TunnelTrust) -> Self {
         Self(inherited.clone())
     }
 
@@ -172,7 +174,7 @@ impl Admitted {
 
     /// Removes the peers that are no longer valid at `now`, and returns which kind of peer was
     /// removed, if any.
-    fn follow(&mut self, current: &TunnelTrust, now: Timestamp) -> Option<Excluded> {
+    fn remove_excluded(&mut self, current: &TunnelTrust, now: Timestamp) -> Option<ExcludedPeer> {
         let has_lost_host = !current.expelled.is_subset(&self.0.expelled);
         // Without inherited routes, assume that any guest in the first routes may have been
         // admitted.
@@ -189,36 +191,36 @@ impl Admitted {
             access.is_some_and(|access| now < access.until)
         });
         match has_lost_host {
-            true => Some(Excluded::Host),
-            false => (self.0.guests.len() < count_before).then_some(Excluded::Guest),
+            true => Some(ExcludedPeer::Host),
+            false => (self.0.guests.len() < count_before).then_some(ExcludedPeer::Guest),
         }
     }
 }
 
 /// Search for the earlier workers that may have a tunnel of an excluded peer, and do not learn of its exclusion.
 #[derive(Debug)]
-struct Search {
+struct OldWorkerScan {
     gossip_port: u16,
     /// Remote ports that identify the relevant outgoing tunnels.
     peer_ports: BTreeSet<u16>,
     /// Whether replaced workers that support exclusions can connect to this one.
-    can_tell: bool,
+    can_notify: bool,
 }
 
-impl Search {
+impl OldWorkerScan {
     /// Stops the earlier workers that have tunnels but cannot be notified of the exclusion. Blocks,
     /// as it scans all processes.
-    fn stop_untold(&self) {
+    fn stop_unnotified_workers(&self) {
         let is_tunnel = |(local, remote): &(u16, u16)| {
             *local == self.gossip_port || self.peer_ports.contains(remote)
         };
         let untold = |process: &u32| {
             *process != std::process::id()
                 && fs::read(format!("/proc/{process}/cmdline"))
-                    .is_ok_and(|command| self.is_untold(&command))
+                    .is_ok_and(|command| self.is_unnotified_worker(&command))
         };
         for process in processes().filter(untold) {
-            if !connections::of_process(process).iter().any(is_tunnel) {
+            if !connections::ports_of_process(process).iter().any(is_tunnel) {
                 continue;
             }
             let Some(pid) = Pid::from_raw(process.cast_signed()) else {
@@ -240,21 +242,21 @@ impl Search {
 
     /// Whether a NUL-separated command line belongs to one of this agent's workers that cannot be
     /// notified of exclusions.
-    fn is_untold(&self, command: &[u8]) -> bool {
+    fn is_unnotified_worker(&self, command: &[u8]) -> bool {
         let Some(rest) = command.strip_prefix(b"sidecar\0proxy-worker\0--settings\0") else {
             return false;
         };
         let settings = rest.split(|byte| *byte == 0).next().unwrap_or_default();
         // Parse as untyped JSON, since the settings of other versions have other fields.
         let settings: serde_json::Value = serde_json::from_slice(settings).unwrap_or_default();
-        let is_told = self.can_tell && settings["follows_exclusions"] == true;
+        let is_told = self.can_notify && settings["follows_exclusions"] == true;
         settings["gossip_port"] == self.gossip_port && !is_told
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use catalog::{Fingerprint, GuestAccess, Scope, TunnelKey};
+    use catalog::{Fingerprint, GuestAccess, GuestScope, TunnelKey};
 
     use super::*;
 
@@ -268,7 +270,7 @@ mod tests {
             let access = GuestAccess {
                 key: TunnelKey([0; 32]),
                 until: at((*number).into()),
-                only: Scope::default(),
+                only: GuestScope::default(),
             };
             (Fingerprint([*number; 16]), access)
         };
@@ -284,16 +286,16 @@ mod tests {
 
     #[test]
     fn only_peers_of_earlier_workers_count_and_each_once() {
-        let mut admitted = Admitted::of(&trust(&[1], &[20, 30]));
+        let mut admitted = AdmittedPeers::from_inherited(&trust(&[1], &[20, 30]));
         for (expelled, guests, now, expected) in [
             (&[1][..], &[10, 20, 30][..], 0, None),
             (&[1], &[10, 20, 30], 15, None),
-            (&[1], &[20, 30], 20, Some(Excluded::Guest)),
-            (&[1, 2], &[20, 30, 40], 21, Some(Excluded::Host)),
+            (&[1], &[20, 30], 20, Some(ExcludedPeer::Guest)),
+            (&[1, 2], &[20, 30, 40], 21, Some(ExcludedPeer::Host)),
             (&[1, 2], &[30], 22, None),
-            (&[1, 2], &[], 23, Some(Excluded::Guest)),
+            (&[1, 2], &[], 23, Some(ExcludedPeer::Guest)),
         ] {
-            let excluded = admitted.follow(&trust(expelled, guests), at(now));
+            let excluded = admitted.remove_excluded(&trust(expelled, guests), at(now));
             assert_eq!(excluded, expected, "at {now}");
         }
     }
@@ -301,23 +303,29 @@ mod tests {
     #[test]
     fn worker_without_a_predecessor_assumes_the_worst() {
         let none = TunnelTrust::default();
-        let mut admitted = Admitted::of(&none);
-        assert_eq!(admitted.follow(&none, at(0)), None);
+        let mut admitted = AdmittedPeers::from_inherited(&none);
+        assert_eq!(admitted.remove_excluded(&none, at(0)), None);
         let first = trust(&[1], &[20]);
-        assert_eq!(admitted.follow(&first, at(0)), Some(Excluded::Host));
-        assert_eq!(admitted.follow(&first, at(20)), Some(Excluded::Guest));
+        assert_eq!(
+            admitted.remove_excluded(&first, at(0)),
+            Some(ExcludedPeer::Host)
+        );
+        assert_eq!(
+            admitted.remove_excluded(&first, at(20)),
+            Some(ExcludedPeer::Guest)
+        );
     }
 
     #[test]
     fn workers_are_recognised_by_their_settings() {
         let is_untold = |settings: &str, can_tell| {
-            let search = Search {
+            let search = OldWorkerScan {
                 gossip_port: 7946,
                 peer_ports: BTreeSet::new(),
-                can_tell,
+                can_notify: can_tell,
             };
             let command = format!("sidecar\0proxy-worker\0--settings\0{settings}\0--succeed\0");
-            search.is_untold(command.as_bytes())
+            search.is_unnotified_worker(command.as_bytes())
         };
         let current = r#"{"gossip_port":7946,"follows_exclusions":true}"#;
         assert!(is_untold(r#"{"gossip_port":7946}"#, true));

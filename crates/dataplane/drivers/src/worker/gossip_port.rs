@@ -6,7 +6,7 @@
 //! agent. So the port is never closed during a restart.
 //!
 //! An older agent, or Go Sidecar, cannot start while the worker holds the port. So only a host that
-//! expects tunnels shares the listener, and the worker keeps it for at most [`HOLD`].
+//! expects tunnels shares the listener, and the worker keeps it for at most [`LISTENER_HOLD_TIME`].
 //!
 //! The tunnel keys normally come with the routes. A restarted agent learns of key changes before it
 //! has routes, so until then it sends the keys over this socket.
@@ -24,7 +24,7 @@ use std::{
 };
 
 use catalog::TunnelKey;
-use proxy::builtin::Acceptor;
+use proxy::builtin::TunnelAcceptor;
 use routes::View;
 use serde::Deserialize as _;
 use sys::{backoff::Backoff, log::repeated_failure::RepeatedFailure};
@@ -40,7 +40,7 @@ use super::socket;
 use net::linux::unix_socket::{receive_descriptors, send_descriptors};
 
 /// Time for which a worker without an agent accepts tunnels. Other hosts have declared this one dead by then.
-const HOLD: Duration = Duration::from_secs(120);
+const LISTENER_HOLD_TIME: Duration = Duration::from_secs(120);
 /// Time for a worker to respond, and to start.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Backoff between attempts to reach a worker, to open its socket, or to accept.
@@ -59,7 +59,7 @@ enum Message {
     Keys = 3,
 }
 
-fn name(gossip_port: u16) -> String {
+fn socket_name(gossip_port: u16) -> String {
     format!("sidecar-tunnels-{gossip_port}")
 }
 
@@ -69,9 +69,9 @@ pub struct GossipPort {
     port: u16,
     worker: Option<UnixStream>,
     /// Whether this host expects tunnels.
-    is_expected: bool,
+    expects_tunnels: bool,
     /// Whether the connected worker has the listener.
-    is_lent: bool,
+    is_shared: bool,
     /// Keys of this host until routing begins, and those that the connected worker has got.
     keys: Vec<TunnelKey>,
     sent_keys: Vec<TunnelKey>,
@@ -91,8 +91,8 @@ impl GossipPort {
         let port = Self {
             port: address.port(),
             worker,
-            is_expected: listener.is_some(),
-            is_lent: false,
+            expects_tunnels: listener.is_some(),
+            is_shared: false,
             keys: Vec::new(),
             sent_keys: Vec::new(),
             retries: Backoff::new(RETRY_MIN, RETRY_MAX),
@@ -134,7 +134,7 @@ impl GossipPort {
                 Ok(()) = views_rx.changed() => {
                     let view = views_rx.borrow_and_update();
                     if view.is_routing {
-                        self.is_expected = view.routes.tunnels.is_expected;
+                        self.expects_tunnels = view.routes.tunnels.is_expected;
                         // From now on the keys come with the routes.
                         self.keys.clear();
                     } else {
@@ -143,7 +143,7 @@ impl GossipPort {
                 }
                 // The worker sends nothing more, so this returns only on disconnect.
                 Some(_) = async { Some(receive(self.worker.as_ref()?).await) } => self.worker = None,
-                () = sys::task::until(retry) => {}
+                () = sys::task::sleep_until_some(retry) => {}
             }
         }
     }
@@ -163,7 +163,7 @@ impl GossipPort {
         let worker = match self.worker.take() {
             Some(worker) => worker,
             None => {
-                let is_needed = self.is_expected || tunnel.is_some() || !self.keys.is_empty();
+                let is_needed = self.expects_tunnels || tunnel.is_some() || !self.keys.is_empty();
                 if !is_needed {
                     return Ok(());
                 }
@@ -171,20 +171,20 @@ impl GossipPort {
                     return Err(retry);
                 }
                 // A worker closes the listener whenever an agent connects, and this may be another worker.
-                self.is_lent = false;
+                self.is_shared = false;
                 self.sent_keys.clear();
                 match connect(self.port).await {
                     Ok((worker, _)) => worker,
-                    Err(_) => return Err(self.retries.delay()),
+                    Err(_) => return Err(self.retries.next_deadline()),
                 }
             }
         };
         let sent = self.send_updates(&worker, listener, tunnel).await;
         if sent.is_err() {
-            return Err(self.retries.delay());
+            return Err(self.retries.next_deadline());
         }
         self.worker = Some(worker);
-        self.is_lent = self.is_expected;
+        self.is_shared = self.expects_tunnels;
         self.sent_keys.clone_from(&self.keys);
         self.retries.reset();
         Ok(())
@@ -199,11 +199,11 @@ impl GossipPort {
     ) -> io::Result<()> {
         let are_keys_due = !self.keys.is_empty() && self.keys != self.sent_keys;
         let pipe = if are_keys_due {
-            Some(pipe_with(&self.keys)?)
+            Some(pipe_with_keys(&self.keys)?)
         } else {
             None
         };
-        let loan = match (self.is_lent, self.is_expected) {
+        let loan = match (self.is_shared, self.expects_tunnels) {
             (false, true) => Some((Message::Listener, Some(listener.as_fd()))),
             (true, false) => Some((Message::NoListener, None)),
             _ => None,
@@ -222,7 +222,7 @@ impl GossipPort {
 
 /// Returns a pipe that contains the keys as JSON. Sixteen keys fit into the smallest pipe buffer,
 /// so neither side blocks.
-fn pipe_with(keys: &[TunnelKey]) -> io::Result<io::PipeReader> {
+fn pipe_with_keys(keys: &[TunnelKey]) -> io::Result<io::PipeReader> {
     let (reader, writer) = io::pipe()?;
     serde_json::to_writer(writer, keys)?;
     Ok(reader)
@@ -230,13 +230,14 @@ fn pipe_with(keys: &[TunnelKey]) -> io::Result<io::PipeReader> {
 
 /// Returns whether a gossip port that cannot be bound is probably held by a worker: one is running,
 /// and the port is free for UDP.
-pub fn holds(address: SocketAddr) -> bool {
+pub fn is_held_by_worker(address: SocketAddr) -> bool {
     std::net::UdpSocket::bind(address).is_ok() && socket::is_running(address.port())
 }
 
 /// Connects to the worker. Returns the listener, if the worker had it.
 async fn connect(port: u16) -> io::Result<(UnixStream, Option<StdTcpListener>)> {
-    let worker = UnixStream::from_std(socket::connect(&name(port)).map_err(io::Error::other)?)?;
+    let worker =
+        UnixStream::from_std(socket::connect(&socket_name(port)).map_err(io::Error::other)?)?;
     let mut listener = None;
     loop {
         let (byte, descriptor) = timeout(WORKER_TIMEOUT, receive(&worker)).await??;
@@ -248,13 +249,13 @@ async fn connect(port: u16) -> io::Result<(UnixStream, Option<StdTcpListener>)> 
 }
 
 /// The worker's side: passes tunnels to `acceptor` and keys to `set_keys`, for ever.
-pub(super) async fn serve(port: u16, acceptor: Acceptor, set_keys: impl Fn(Vec<TunnelKey>)) {
+pub(super) async fn serve(port: u16, acceptor: TunnelAcceptor, set_keys: impl Fn(Vec<TunnelKey>)) {
     let mut retries = Backoff::new(RETRY_MIN, RETRY_MAX);
     // Retry, as the previous worker holds the socket for a moment after the handover.
     let entrance = loop {
-        match socket::listen(&name(port)).and_then(socket::adopt) {
+        match socket::listen(&socket_name(port)).and_then(socket::adopt) {
             Ok(entrance) => break entrance,
-            Err(_) => sleep_until(retries.delay()).await,
+            Err(_) => sleep_until(retries.next_deadline()).await,
         }
     };
     let mut listener = None;
@@ -275,7 +276,7 @@ pub(super) async fn serve(port: u16, acceptor: Acceptor, set_keys: impl Fn(Vec<T
 async fn serve_agent(
     agent: &UnixStream,
     listener: &mut Option<OwnedFd>,
-    acceptor: &Acceptor,
+    acceptor: &TunnelAcceptor,
     set_keys: impl Fn(Vec<TunnelKey>),
 ) -> io::Result<()> {
     if let Some(listener) = listener {
@@ -308,10 +309,10 @@ async fn serve_agent(
     }
 }
 
-/// Accepts tunnels in place of the agent for [`HOLD`], and then closes the listener. Returns `None`
+/// Accepts tunnels in place of the agent for [`LISTENER_HOLD_TIME`], and then closes the listener. Returns `None`
 /// at once if there is no listener. Cancelling it closes at most one tunnel, which its client
 /// reopens.
-async fn accept_tunnels(listener: &mut Option<OwnedFd>, acceptor: &Acceptor) -> Option<()> {
+async fn accept_tunnels(listener: &mut Option<OwnedFd>, acceptor: &TunnelAcceptor) -> Option<()> {
     let own = TcpListener::from_std(listener.as_ref()?.try_clone().ok()?.into()).ok()?;
     let accepting = async {
         loop {
@@ -321,7 +322,7 @@ async fn accept_tunnels(listener: &mut Option<OwnedFd>, acceptor: &Acceptor) -> 
             }
         }
     };
-    let _: Result<(), _> = timeout(HOLD, accepting).await;
+    let _: Result<(), _> = timeout(LISTENER_HOLD_TIME, accepting).await;
     *listener = None;
     Some(())
 }

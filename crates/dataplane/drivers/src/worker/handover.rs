@@ -32,7 +32,7 @@ use routes::{Endpoint, Route, Routes};
 
 /// Time allowed for a worker of an earlier release to open its sockets. Such a worker closes the
 /// stream instead of reporting when it is ready.
-const UNREPORTED_START: Duration = Duration::from_secs(3);
+const LEGACY_STARTUP_TIME: Duration = Duration::from_secs(3);
 
 /// State that a new worker takes over.
 #[derive(Debug)]
@@ -116,15 +116,15 @@ pub(super) fn send_state(
 }
 
 /// Tells the previous worker that this one serves all ports.
-pub(super) fn relieve(mut stream: &UnixStream) {
+pub(super) fn report_serving(mut stream: &UnixStream) {
     // Ignore errors: a worker of an earlier release has already closed the stream.
     let _ = stream.write_all(&[0]);
 }
 
 /// Blocks until the new worker serves all ports, or has had the time for that.
-pub(super) fn wait_for_relief(mut stream: &UnixStream) {
+pub(super) fn wait_until_successor_serves(mut stream: &UnixStream) {
     if stream.read_exact(&mut [0]).is_err() {
-        std::thread::sleep(UNREPORTED_START);
+        std::thread::sleep(LEGACY_STARTUP_TIME);
     }
 }
 
@@ -133,7 +133,9 @@ pub(super) fn wait_for_relief(mut stream: &UnixStream) {
 pub(super) fn is_outdated(inherited: &Routes, current: &Routes) -> bool {
     let mut by_port = inherited.by_port.iter();
     by_port.any(|(port, old)| has_lost_instance(old, current.by_port.get(port).map(AsRef::as_ref)))
-        || !inherited.lasting.is_subset(&current.lasting)
+        || !inherited
+            .retained_instances
+            .is_subset(&current.retained_instances)
         || has_moved_home(inherited, current)
         || inherited.named.iter().any(|(name, service)| {
             let new = |port| current.named.get(name)?.route(port);
@@ -159,7 +161,7 @@ fn has_lost_instance(old: &Route, new: Option<&Route>) -> bool {
 }
 
 /// Tells the previous worker that its routes are out of date.
-pub(super) fn outdate(mut stream: &UnixStream) {
+pub(super) fn report_outdated(mut stream: &UnixStream) {
     // Ignore errors: the previous worker may have exited.
     let _ = stream.write_all(&[1]);
 }
@@ -170,7 +172,7 @@ pub(super) fn wait_until_outdated(mut stream: &UnixStream) -> bool {
     stream.read_exact(&mut [0]).is_ok()
 }
 
-/// Tells the previous worker that a home has moved, after [`outdate`].
+/// Tells the previous worker that a home has moved, after [`report_outdated`].
 pub(super) fn report_moved_home(mut stream: &UnixStream) {
     // Ignore errors: the previous worker may have exited, or be of an earlier release that has
     // stopped reading.
@@ -185,7 +187,7 @@ pub(super) fn wait_until_home_moves(mut stream: &UnixStream) {
 
 /// Completes when the previous worker has exited. It sends nothing after its sockets, so a read
 /// returns only at EOF.
-pub(super) async fn previous_ends(stream: &UnixStream) -> io::Result<()> {
+pub(super) async fn wait_for_previous_exit(stream: &UnixStream) -> io::Result<()> {
     let stream = stream.try_clone()?;
     stream.set_nonblocking(true)?;
     let mut stream = tokio::net::UnixStream::from_std(stream)?;
@@ -220,7 +222,7 @@ mod tests {
 
     use serde_json::{Value, json};
 
-    use super::{super::released, *};
+    use super::{super::release_fixtures, *};
 
     /// Simulates the old worker: waits for the request, and then sends the messages and the
     /// sockets.
@@ -260,7 +262,7 @@ mod tests {
 
     #[test]
     fn takes_over_ports_from_released_versions() {
-        for version in released::versions() {
+        for version in release_fixtures::versions() {
             // Steered ports have no listeners of their own.
             let state = &version.from_proxy.last().unwrap()["HandOver"];
             let tcp_count = state["ports"].as_array().unwrap().len();

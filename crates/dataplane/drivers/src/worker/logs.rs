@@ -13,16 +13,16 @@ const LINES_MAX: usize = 256;
 
 /// Log output of a worker. Clones share the lines.
 #[derive(Debug, Clone, Default)]
-pub struct Logs {
+pub struct LogQueue {
     lines: Arc<Mutex<VecDeque<String>>>,
-    news: Arc<Notify>,
+    line_added: Arc<Notify>,
 }
 
-impl Logs {
+impl LogQueue {
     /// Waits for the oldest line and removes it. Cancel safe.
     pub(super) async fn next(&self) -> String {
         loop {
-            let news = self.news.notified();
+            let news = self.line_added.notified();
             if let Some(line) = sys::lock(&self.lines).pop_front() {
                 return line;
             }
@@ -31,7 +31,7 @@ impl Logs {
     }
 }
 
-impl io::Write for Logs {
+impl io::Write for LogQueue {
     /// Queues one event, as the formatter writes one event at a time.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut lines = sys::lock(&self.lines);
@@ -40,7 +40,7 @@ impl io::Write for Logs {
         }
         lines.push_back(String::from_utf8_lossy(bytes).into_owned());
         drop(lines);
-        self.news.notify_one();
+        self.line_added.notify_one();
         Ok(bytes.len())
     }
 
@@ -57,7 +57,7 @@ mod tests {
 
     #[tokio::test]
     async fn lines_keep_their_order_and_the_latest_are_kept() {
-        let mut logs = Logs::default();
+        let mut logs = LogQueue::default();
         let reader = logs.clone();
         let waiting = tokio::spawn(async move { reader.next().await });
         logs.write_all(b"first\n").unwrap();

@@ -20,9 +20,11 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use proxy::{
     builtin::{PlaneStatus, PortStatus},
-    calls::Readout,
+    calls::CallSample,
 };
-use routes::{NamedServices, Placement, PortKey, PortMap, Route, Routes, ScrapeTargets, Tunnels};
+use routes::{
+    NamedServices, PortKey, PortMap, PortPlacement, Route, Routes, ScrapeTargets, Tunnels,
+};
 
 /// Maximum length of a frame: all 65,535 ports with a dozen endpoints each.
 pub(super) const FRAME_BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -56,7 +58,7 @@ pub(super) enum FromWorker {
     /// State for the new worker. The sockets follow, the control socket first: see [`super::handover`].
     HandOver(HandoverState),
     /// Reply to [`ToWorker::TakeCalls`].
-    Calls(Readout),
+    Calls(CallSample),
 }
 
 /// Identity of a worker.
@@ -72,9 +74,9 @@ pub(super) struct Hello {
 }
 
 /// [`Routes::vacant`] as a list, since JSON keys must be strings.
-type Vacant = Vec<(PortKey, Placement)>;
+type VacantPorts = Vec<(PortKey, PortPlacement)>;
 
-fn vacant(routes: &Routes) -> Vacant {
+fn vacant_list(routes: &Routes) -> VacantPorts {
     Vec::from_iter(BTreeMap::clone(&routes.vacant))
 }
 
@@ -92,7 +94,7 @@ pub(super) struct HandoverState {
     /// ServicePorts of the redirected UDP sockets, which come last. Workers of earlier releases
     /// close them.
     pub(super) redirected_udp_ports: Vec<u16>,
-    pub(super) vacant: Vacant,
+    pub(super) vacant: VacantPorts,
     /// The private TCP and UDP routes. The maps above contain them without tunnels, for workers of
     /// older versions.
     pub(super) private: [BTreeMap<u16, Arc<Route>>; 2],
@@ -104,12 +106,12 @@ pub(super) struct HandoverState {
 }
 
 impl HandoverState {
-    pub(super) fn of(routes: &Routes) -> Self {
+    pub(super) fn from_routes(routes: &Routes) -> Self {
         let select = |routes: &PortMap<Route>, is_wanted: fn(&Route) -> bool| {
             // Skip external ports, whose remaining connections stay with this worker.
-            let wanted = routes
-                .iter()
-                .filter(|(_, route)| route.placement != Placement::External && is_wanted(route));
+            let wanted = routes.iter().filter(|(_, route)| {
+                route.placement != PortPlacement::External && is_wanted(route)
+            });
             wanted.map(|(port, route)| (*port, route.clone())).collect()
         };
         let direct = routes.without_tunnels();
@@ -122,9 +124,9 @@ impl HandoverState {
             tunnels: routes.tunnels.clone(),
             named: routes.named.clone(),
             scrapes: routes.scrapes.clone(),
-            lasting: routes.lasting.clone(),
+            lasting: routes.retained_instances.clone(),
             homes: routes.homes.clone(),
-            vacant: vacant(routes),
+            vacant: vacant_list(routes),
             ..Self::default()
         }
     }
@@ -138,7 +140,7 @@ impl HandoverState {
             tunnels: self.tunnels,
             named: self.named,
             scrapes: self.scrapes,
-            lasting: self.lasting,
+            retained_instances: self.lasting,
             homes: self.homes,
             vacant: Arc::new(self.vacant.into_iter().collect()),
             ..Routes::default()
@@ -160,14 +162,14 @@ pub(super) struct RoutesChange {
     /// The new tunnel settings; `None` if unchanged.
     pub(super) tunnels: Option<Arc<Tunnels>>,
     /// The new ports without a healthy instance; `None` if unchanged.
-    pub(super) vacant: Option<Vacant>,
+    pub(super) vacant: Option<VacantPorts>,
     /// Project services that are new or changed; `unnamed` lists the removed ones.
     pub(super) named: NamedServices,
     pub(super) unnamed: Vec<String>,
     /// Scrape targets of the services whose targets changed; empty for a service that has lost all
     /// of them.
     pub(super) scrapes: ScrapeTargets,
-    /// The new [`Routes::lasting`]; `None` if unchanged.
+    /// The new [`Routes::retained_instances`]; `None` if unchanged.
     pub(super) lasting: Option<Arc<BTreeSet<u64>>>,
     /// The new [`Routes::former_addresses`]; `None` if unchanged.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -211,7 +213,8 @@ impl RoutesChange {
         Self {
             all: old.is_none(),
             scrapes,
-            lasting: (old.is_none() || before.lasting != new.lasting).then(|| new.lasting.clone()),
+            lasting: (old.is_none() || before.retained_instances != new.retained_instances)
+                .then(|| new.retained_instances.clone()),
             former_addresses: (before.former_addresses != new.former_addresses)
                 .then(|| new.former_addresses.clone()),
             homes: (before.homes != new.homes).then(|| new.homes.clone()),
@@ -225,7 +228,7 @@ impl RoutesChange {
             host: new.host,
             number: new.number,
             tunnels: (old.is_none() || before.tunnels != new.tunnels).then(|| new.tunnels.clone()),
-            vacant: (old.is_none() || before.vacant != new.vacant).then(|| vacant(new)),
+            vacant: (old.is_none() || before.vacant != new.vacant).then(|| vacant_list(new)),
         }
     }
 
@@ -260,7 +263,7 @@ impl RoutesChange {
             routes.tunnels = tunnels;
         }
         if let Some(lasting) = self.lasting {
-            routes.lasting = lasting;
+            routes.retained_instances = lasting;
         }
         if let Some(addresses) = self.former_addresses {
             routes.former_addresses = addresses;
@@ -423,8 +426,8 @@ mod tests {
             id: "id".to_owned(),
             address: SocketAddr::from(([10, 0, 0, host], port)),
             weight: 100 + host,
-            residence: (host == 1).then_some(catalog::Residence::Unknown),
-            tunnel: (host == 2).then_some(routes::Tunneled {
+            residence: (host == 1).then_some(catalog::AddressOwnership::Unknown),
+            tunnel: (host == 2).then_some(routes::TunneledPort {
                 address: ([172, 17, 0, 2], port).into(),
                 tag: u64::MAX,
             }),
@@ -432,7 +435,7 @@ mod tests {
         let route = proptest::collection::vec(endpoint, 1..4).prop_map(|endpoints| Route {
             service: "web".to_owned(),
             mode: catalog::ProxyMode::Ws,
-            placement: Placement::builtin(routes::Intake::Direct),
+            placement: PortPlacement::builtin(routes::Intake::Direct),
             is_private: endpoints.iter().any(|endpoint| endpoint.tunnel.is_some()),
             endpoints,
             ..Route::default()
@@ -446,7 +449,7 @@ mod tests {
             host,
             vacant: Arc::new(
                 host.iter()
-                    .map(|_| ((catalog::Protocol::Udp, 9), Placement::default()))
+                    .map(|_| ((catalog::Protocol::Udp, 9), PortPlacement::default()))
                     .collect(),
             ),
             tunnels: Arc::new(Tunnels {
@@ -488,7 +491,7 @@ mod tests {
 
         #[test]
         fn handover_keeps_routes_and_hides_tunnels_from_old_workers(routes in routes()) {
-            let state = round_trip(&HandoverState::of(&routes));
+            let state = round_trip(&HandoverState::from_routes(&routes));
             let mut direct = state.routes.values().chain(state.udp_routes.values());
             prop_assert!(direct.all(|route| route.instances().all(|endpoint| endpoint.tunnel.is_none())));
             prop_assert_eq!(state.into_routes(), routes);

@@ -27,7 +27,7 @@ mod handover;
 mod logs;
 mod messages;
 #[cfg(test)]
-mod released;
+mod release_fixtures;
 mod serve;
 mod socket;
 
@@ -36,9 +36,9 @@ use std::{net::IpAddr, num::NonZeroUsize, os::unix::fs::MetadataExt as _};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
-    driver::{WorkerPlane, predecessor},
-    gossip_port::{GossipPort, holds},
-    logs::Logs,
+    driver::{WorkerPlane, find_predecessor},
+    gossip_port::{GossipPort, is_held_by_worker},
+    logs::LogQueue,
     serve::run,
 };
 use proxy::builtin::Options;
@@ -89,7 +89,7 @@ impl Settings {
 }
 
 /// Identifies the binary of this process by version, file length and modification time.
-fn build() -> String {
+fn build_id() -> String {
     let version = env!("CARGO_PKG_VERSION");
     match std::fs::metadata(OWN_EXECUTABLE) {
         Ok(exe) => format!(

@@ -31,14 +31,14 @@ use super::{
     Settings, THREADS_VARIABLE,
     driver::worker_hello,
     exclusions, gossip_port, handover,
-    logs::Logs,
+    logs::LogQueue,
     messages::{FromWorker, HandoverState, Hello, StatusChange, ToWorker, read, write},
     socket,
 };
 use crate::kernel;
 use proxy::{
-    builtin::{Acceptor, BuiltinPlane, ListenerHandover, Listeners, Meters, PlaneStatus},
-    calls::Readout,
+    builtin::{BuiltinPlane, ListenerHandover, Listeners, Meters, PlaneStatus, TunnelAcceptor},
+    calls::CallSample,
     plane::Planes,
 };
 use routes::View;
@@ -46,7 +46,7 @@ use sys::log::repeated_failure::RepeatedFailure;
 
 /// After a panic of the data plane, how long the worker waits before exiting, so that the agent
 /// receives the log line.
-const LAST_LINE_TIME: Duration = Duration::from_millis(100);
+const PANIC_LOG_DELAY: Duration = Duration::from_millis(100);
 
 /// Runs a worker until it is stopped, or until it has handed over its ports and its last connection has closed.
 ///
@@ -58,7 +58,7 @@ const LAST_LINE_TIME: Duration = Duration::from_millis(100);
 pub fn run(
     settings: &Settings,
     takes_over: bool,
-    start_logging: fn(Level, LogFormat, Logs),
+    start_logging: fn(Level, LogFormat, LogQueue),
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     // A new session keeps out signals for the terminal or the process group of the agent. The call fails if this
     // process already leads a session.
@@ -79,11 +79,12 @@ pub fn run(
     } else {
         (stdin, HandoverState::default(), Listeners::default(), None)
     };
-    let logs = Logs::default();
+    let logs = LogQueue::default();
     start_logging(settings.level(), settings.log_format, logs.clone());
     let serve = async || {
         let worker = Worker::start(settings, state, inherited, logs);
-        let informer = previous.map(|previous| sys::task::spawn(worker.inform(previous)));
+        let informer =
+            previous.map(|previous| sys::task::spawn(worker.notify_previous_worker(previous)));
         let control = socket::adopt(control)?;
         let null = std::fs::File::options()
             .read(true)
@@ -122,27 +123,27 @@ fn build_runtime(threads: Option<NonZeroUsize>) -> io::Result<Runtime> {
 }
 
 struct Worker {
-    session: Session,
+    session: AgentSession,
     /// Stops the data plane, which then returns its listeners for a handover, unless the worker is
     /// shutting down.
     end: CancellationToken,
     listeners_rx: oneshot::Receiver<Listeners>,
-    /// Cancelled once the next worker serves all ports; see [`ListenerHandover::relieved`].
-    relieved: CancellationToken,
+    /// Cancelled once the next worker serves all ports; see [`ListenerHandover::successor_ready`].
+    successor_serving: CancellationToken,
     /// Cancelled once this worker's routes are out of date; see [`ListenerHandover::outdated`].
     outdated: CancellationToken,
     /// Cancelled once a service's home has moved; see [`ListenerHandover::home_moved`].
     home_moved: CancellationToken,
-    acceptor: Acceptor,
+    acceptor: TunnelAcceptor,
     plane: JoinHandle<()>,
 }
 
 /// Connection to one agent.
 #[derive(Clone)]
-struct Session {
+struct AgentSession {
     hello: Hello,
     gossip_port: u16,
-    logs: Logs,
+    logs: LogQueue,
     views_tx: watch::Sender<Arc<View>>,
     status_rx: watch::Receiver<Arc<PlaneStatus>>,
     meters: Meters,
@@ -155,9 +156,9 @@ impl Worker {
         settings: &Settings,
         state: HandoverState,
         mut inherited: Listeners,
-        logs: Logs,
+        logs: LogQueue,
     ) -> Self {
-        let (views_tx, views_rx) = watch::channel(View::of_routes(state.into_routes()));
+        let (views_tx, views_rx) = watch::channel(View::from_routes(state.into_routes()));
         let (successor_tx, listeners_rx) = oneshot::channel();
         let stop = CancellationToken::new();
         // Sockets with another bind address are closed.
@@ -178,7 +179,7 @@ impl Worker {
         let handover = ListenerHandover {
             inherited,
             successor_tx,
-            relieved: relieved.clone(),
+            successor_ready: relieved.clone(),
             outdated: outdated.clone(),
             home_moved: home_moved.clone(),
             stop: stop.clone(),
@@ -202,7 +203,7 @@ impl Worker {
         );
         sys::task::spawn(enforcing);
         Self {
-            session: Session {
+            session: AgentSession {
                 hello: worker_hello(settings),
                 gossip_port: settings.gossip_port,
                 logs,
@@ -215,14 +216,14 @@ impl Worker {
             plane: sys::task::spawn(planes.drive(plane)),
             end: planes.shutdown,
             listeners_rx,
-            relieved,
+            successor_serving: relieved,
             outdated,
             home_moved,
         }
     }
 
     /// Tells the previous worker when this one serves, and when the inherited routes no longer hold.
-    fn inform(&self, previous: StdUnixStream) -> impl Future<Output = ()> + use<> {
+    fn notify_previous_worker(&self, previous: StdUnixStream) -> impl Future<Output = ()> + use<> {
         let mut status_rx = self.session.status_rx.clone();
         let mut views_rx = self.session.views_tx.subscribe();
         let inherited = views_rx.borrow().routes.clone();
@@ -230,11 +231,11 @@ impl Worker {
         async move {
             // The first status follows the inherited routes.
             drop(status_rx.wait_for(|status| status.process.is_some()).await);
-            handover::relieve(&previous);
+            handover::report_serving(&previous);
             let outdated =
                 views_rx.wait_for(|view| handover::is_outdated(&inherited, &view.routes));
             drop(end.run_until_cancelled(outdated).await);
-            handover::outdate(&previous);
+            handover::report_outdated(&previous);
             if inherited.homes.is_empty() {
                 return;
             }
@@ -243,14 +244,14 @@ impl Worker {
                 true = async { views_rx.wait_for(has_moved).await.is_ok() } => {}
                 // This worker has been replaced too, and its successor has reported the move.
                 () = home_moved.cancelled() => {}
-                _ = handover::previous_ends(&previous) => return,
+                _ = handover::wait_for_previous_exit(&previous) => return,
             }
             handover::report_moved_home(&previous);
         }
     }
 
     async fn serve(mut self, control: UnixListener) -> Result<(), Box<dyn Error + Send + Sync>> {
-        sys::task::spawn(stop_at_signals(self.session.stop.clone())?);
+        sys::task::spawn(stop_on_signals(self.session.stop.clone())?);
         let mut sessions = JoinSet::new();
         let mut failure = RepeatedFailure::default();
         loop {
@@ -263,7 +264,7 @@ impl Worker {
                 Some(Ok(Some(stream))) = sessions.join_next() => return self.hand_over(stream, control).await,
                 ended = &mut self.plane => {
                     if ended.is_err() {
-                        tokio::time::sleep(LAST_LINE_TIME).await;
+                        tokio::time::sleep(PANIC_LOG_DELAY).await;
                     }
                     return Ok(ended?);
                 }
@@ -283,7 +284,7 @@ impl Worker {
         // Start following only now: otherwise the data plane's last routes could undo an exclusion.
         sys::task::spawn(exclusions::follow(self.session.gossip_port, self.acceptor));
         let routes = self.session.views_tx.borrow().routes.clone();
-        let state = HandoverState::of(&routes);
+        let state = HandoverState::from_routes(&routes);
         let (stream, control) = (stream.into_std()?, control.into_std()?);
         sys::task::spawn_blocking(move || {
             if let Err(error) = handover::send_state(&stream, control.as_fd(), &listeners, state) {
@@ -291,8 +292,8 @@ impl Worker {
             }
             // From now on only the new worker may keep these open.
             drop((control, listeners));
-            handover::wait_for_relief(&stream);
-            self.relieved.cancel();
+            handover::wait_until_successor_serves(&stream);
+            self.successor_serving.cancel();
             if handover::wait_until_outdated(&stream) {
                 self.outdated.cancel();
             }
@@ -304,7 +305,7 @@ impl Worker {
 }
 
 /// Stops the worker on SIGTERM or SIGINT.
-fn stop_at_signals(shutdown: CancellationToken) -> io::Result<impl Future<Output = ()> + Send> {
+fn stop_on_signals(shutdown: CancellationToken) -> io::Result<impl Future<Output = ()> + Send> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     // SIGHUP, SIGUSR1 and SIGUSR2 are commands for agents, so the worker ignores them.
@@ -323,7 +324,7 @@ fn stop_at_signals(shutdown: CancellationToken) -> io::Result<impl Future<Output
     })
 }
 
-impl Session {
+impl AgentSession {
     /// Serves an agent until it disconnects. Returns the stream if a new worker requests the handover on it.
     async fn serve(self, stream: UnixStream) -> Option<UnixStream> {
         let (mut from, mut to) = stream.into_split();
@@ -357,7 +358,7 @@ impl Session {
     async fn handle_commands(
         &self,
         from: &mut OwnedReadHalf,
-        calls_tx: mpsc::Sender<Readout>,
+        calls_tx: mpsc::Sender<CallSample>,
     ) -> bool {
         let mut keeps_programs = false;
         loop {
@@ -397,7 +398,7 @@ impl Session {
     async fn send_updates(
         &self,
         to: &mut OwnedWriteHalf,
-        mut calls_rx: mpsc::Receiver<Readout>,
+        mut calls_rx: mpsc::Receiver<CallSample>,
         end: &CancellationToken,
     ) {
         let mut last_sent = Arc::<PlaneStatus>::default();

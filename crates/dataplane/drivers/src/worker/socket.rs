@@ -17,7 +17,7 @@ use tracing::warn;
 /// Maximum number of pending connections. Agents connect one after the other, rarely two at a time.
 const BACKLOG: i32 = 8;
 /// Delay after a failed accept.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Error of the control socket.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SocketError {
@@ -99,18 +99,18 @@ pub(super) async fn accept_trusted(
         let accepted = listener.accept().await;
         match accepted.and_then(|(stream, _)| Ok((stream.peer_cred()?.uid(), stream))) {
             Ok((user, stream)) if is_trusted(user) => return stream,
-            Ok((user, _)) if failure.begins(Instant::now()) => warn!(
+            Ok((user, _)) if failure.record_failure(Instant::now()) => warn!(
                 user,
                 remedy = "give each agent its own SIDECAR_BIND_PORT",
                 "rejected another user's process at the proxy's control socket"
             ),
             Ok(_) => {}
             Err(error) => {
-                if failure.begins(Instant::now()) {
+                if failure.record_failure(Instant::now()) {
                     warn!(%error, "the proxy's control socket fails");
                 }
                 // The listener stays ready after an error, so without a delay the loop would spin.
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }

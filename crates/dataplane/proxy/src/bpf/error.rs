@@ -123,7 +123,7 @@ impl KernelError {
     }
 
     /// Whether the kernel has refused programs or maps.
-    pub fn is_of_loader(&self) -> bool {
+    pub fn is_loader_error(&self) -> bool {
         matches!(
             self,
             Self::LockedMemory(_) | Self::NotPermitted(_) | Self::Rejected(_)
@@ -131,14 +131,14 @@ impl KernelError {
     }
 
     /// Classifies a failure to write to the BPF file system.
-    pub fn of_file_system(error: io::Error) -> Self {
+    pub fn from_bpffs_error(error: io::Error) -> Self {
         let label = fs::read_to_string("/proc/self/attr/current").unwrap_or_default();
-        Self::of_write(error, &label)
+        Self::from_write_error(error, &label)
     }
 
     /// Classifies a write error. `label` is the security label of this process, such as
     /// `docker-default (enforce)`.
-    fn of_write(error: io::Error, label: &str) -> Self {
+    fn from_write_error(error: io::Error, label: &str) -> Self {
         match (error.kind(), label.split_once(" (enforce)")) {
             (io::ErrorKind::ReadOnlyFilesystem, _) => Self::ReadOnly,
             (io::ErrorKind::PermissionDenied, Some((name, _))) => Self::AppArmor(name.to_owned()),
@@ -218,7 +218,7 @@ mod tests {
             (Errno::ACCESS, "unconfined\n", "write access"),
             (Errno::ROFS, "docker-default (enforce)\n", "kernel.conf"),
         ] {
-            let remedy = KernelError::of_write(number.into(), label).remedy();
+            let remedy = KernelError::from_write_error(number.into(), label).remedy();
             assert!(remedy.contains(expected), "{label}: {remedy}");
             assert!(!remedy.contains("capabilit"), "{label}: {remedy}");
         }

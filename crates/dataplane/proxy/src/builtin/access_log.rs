@@ -66,7 +66,7 @@ pub(super) struct AccessRecord {
     started: Instant,
     line: Option<AccessLine>,
     pub(super) bytes: u64,
-    pub(super) is_whole: bool,
+    pub(super) is_complete: bool,
 }
 
 impl AccessRecord {
@@ -100,7 +100,7 @@ impl AccessRecord {
             started,
             line: Some(line),
             bytes: 0,
-            is_whole: false,
+            is_complete: false,
         })
     }
 
@@ -126,7 +126,7 @@ impl Drop for AccessRecord {
         if let Some(mut line) = self.line.take() {
             line.duration_ms = millis(self.started.elapsed());
             line.response_bytes = self.bytes;
-            line.complete = self.is_whole;
+            line.complete = self.is_complete;
             if self.log.lines_tx.try_send(line).is_err() {
                 self.log.dropped.fetch_add(1, Relaxed);
             }
@@ -152,7 +152,7 @@ impl AccessLog {
         let counter = dropped.clone();
         std::thread::Builder::new()
             .name("access-log".to_owned())
-            .spawn(move || write(&path, file, &lines_rx, &counter))?;
+            .spawn(move || run_writer(&path, file, &lines_rx, &counter))?;
         Ok(Self { lines_tx, dropped })
     }
 
@@ -167,7 +167,7 @@ fn append_to(path: &Path) -> io::Result<File> {
 }
 
 /// Writes the queued lines to the file until all senders are dropped.
-fn write(path: &Path, file: File, lines_rx: &Receiver<AccessLine>, dropped: &AtomicU64) {
+fn run_writer(path: &Path, file: File, lines_rx: &Receiver<AccessLine>, dropped: &AtomicU64) {
     let mut writer = LineWriter::new(file);
     let mut flushed = Instant::now();
     let mut failure = RepeatedFailure::default();
@@ -184,7 +184,7 @@ fn write(path: &Path, file: File, lines_rx: &Receiver<AccessLine>, dropped: &Ato
         if is_over || now.saturating_duration_since(flushed) >= FLUSH_INTERVAL {
             flushed = now;
             outcome = outcome.and_then(|()| writer.flush());
-            if !is_over && !is_same(path, &writer.file) {
+            if !is_over && !is_same_file(path, &writer.file) {
                 match append_to(path) {
                     Ok(file) => writer.file = file,
                     Err(error) => outcome = Err(error),
@@ -192,11 +192,11 @@ fn write(path: &Path, file: File, lines_rx: &Receiver<AccessLine>, dropped: &Ato
             }
         }
         if let Err(error) = &outcome
-            && failure.begins(now)
+            && failure.record_failure(now)
         {
             tracing::warn!(path = %path.display(), %error, "cannot write the access log");
         }
-        if let Some(failures) = failure.ends(now) {
+        if let Some(failures) = failure.take_if_resolved(now) {
             tracing::info!(path = %path.display(), failures, "the access log is written again");
         }
         if is_over {
@@ -211,11 +211,11 @@ trait LogFile: Write {
     ///
     /// # Errors
     /// For a pipe or a device.
-    fn cut_off(&mut self, bytes: usize) -> io::Result<()>;
+    fn truncate_by(&mut self, bytes: usize) -> io::Result<()>;
 }
 
 impl LogFile for File {
-    fn cut_off(&mut self, bytes: usize) -> io::Result<()> {
+    fn truncate_by(&mut self, bytes: usize) -> io::Result<()> {
         let end = self.metadata()?.len();
         self.set_len(end.saturating_sub(bytes as u64))
     }
@@ -265,7 +265,7 @@ impl<F: LogFile> LineWriter<F> {
             .iter()
             .rposition(|byte| *byte == b'\n');
         let whole = line_end.map_or(0, |at| at + 1);
-        if whole < written && self.file.cut_off(written - whole).is_ok() {
+        if whole < written && self.file.truncate_by(written - whole).is_ok() {
             written = whole;
         }
         self.buffer.drain(..written);
@@ -274,7 +274,7 @@ impl<F: LogFile> LineWriter<F> {
 }
 
 /// Returns whether the path still refers to the open file.
-fn is_same(path: &Path, file: &File) -> bool {
+fn is_same_file(path: &Path, file: &File) -> bool {
     let (Ok(named), Ok(open)) = (std::fs::metadata(path), file.metadata()) else {
         return false;
     };
@@ -309,7 +309,7 @@ mod tests {
     }
 
     impl LogFile for Disk {
-        fn cut_off(&mut self, bytes: usize) -> io::Result<()> {
+        fn truncate_by(&mut self, bytes: usize) -> io::Result<()> {
             if self.is_pipe {
                 return Err(io::ErrorKind::InvalidInput.into());
             }

@@ -36,12 +36,12 @@ const INSTANCE_WAIT_MAX: Duration = Duration::from_secs(60);
 const HOST_WAIT_MAX: Duration = Duration::from_secs(10).saturating_add(SILENCE_GRACE);
 /// Delay between attempts to reach an unresponsive host. An attempt fails immediately while there
 /// is no route to the host.
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Whether a client that has reached no instance can expect one by waiting. Only stand-ins set this
 /// for their ports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Outlook {
+pub(super) enum InstanceAvailability {
     /// The client fails immediately.
     #[default]
     None,
@@ -53,18 +53,18 @@ pub(super) enum Outlook {
 
 /// A failed attempt that is safe to repeat.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Failure<'a> {
+pub(super) enum RetryableFailure<'a> {
     /// The host of this endpoint has not responded.
     SilentHost(&'a SelectedEndpoint),
     /// No endpoint is left, or no time to try one.
     NoEndpoint,
 }
 
-/// What a client does after a [`Failure`].
+/// What a client does after a [`RetryableFailure`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
-pub(super) enum Decision {
-    /// Try all endpoints again after [`RETRY_PAUSE`].
+pub(super) enum RetryDecision {
+    /// Try all endpoints again after [`RETRY_DELAY`].
     RetryAfterPause,
     /// Try all endpoints again if the port gets an instance in time.
     RetryAfterInstance,
@@ -83,7 +83,7 @@ pub(super) struct ClientWait {
 }
 
 impl ClientWait {
-    pub(super) fn of_request() -> Self {
+    pub(super) fn for_request() -> Self {
         Self {
             host_wait_start: None,
             renews_host_wait: false,
@@ -91,68 +91,77 @@ impl ClientWait {
         }
     }
 
-    pub(super) fn of_connection() -> Self {
+    pub(super) fn for_connection() -> Self {
         Self {
             renews_host_wait: true,
-            ..Self::of_request()
+            ..Self::for_request()
         }
     }
 
     /// Records a failure, which also affects other clients of the endpoint, and decides whether
     /// this client waits.
-    pub(super) fn decide(&mut self, failure: Failure<'_>, now: Instant) -> Decision {
+    pub(super) fn decide(&mut self, failure: RetryableFailure<'_>, now: Instant) -> RetryDecision {
         match failure {
-            Failure::SilentHost(selected) => self.decide_for_host(selected, now),
-            Failure::NoEndpoint if self.has_waited_for_instance => Decision::GiveUp,
-            Failure::NoEndpoint => {
+            RetryableFailure::SilentHost(selected) => self.decide_for_host(selected, now),
+            RetryableFailure::NoEndpoint if self.has_waited_for_instance => RetryDecision::GiveUp,
+            RetryableFailure::NoEndpoint => {
                 self.has_waited_for_instance = true;
                 if self.renews_host_wait {
                     self.host_wait_start = None;
                 }
-                Decision::RetryAfterInstance
+                RetryDecision::RetryAfterInstance
             }
         }
     }
 
-    fn decide_for_host(&mut self, selected: &SelectedEndpoint, now: Instant) -> Decision {
+    fn decide_for_host(&mut self, selected: &SelectedEndpoint, now: Instant) -> RetryDecision {
         let upstream = selected.upstream();
         // No network lies between this host and its own containers.
         let is_local = upstream.destination.residence.is_some();
         if is_local || selected.has_substitute() {
-            return Decision::GiveUp;
+            return RetryDecision::GiveUp;
         }
         let outage_start = upstream.silence.record_outage(upstream.last_contact(), now);
         let wait_start = *self.host_wait_start.get_or_insert(now);
         // Time since the outage began counts too, so that a persistent fault does not delay every
         // client.
         if now < outage_start.min(wait_start) + HOST_WAIT_MAX {
-            Decision::RetryAfterPause
+            RetryDecision::RetryAfterPause
         } else {
-            Decision::GiveUp
+            RetryDecision::GiveUp
         }
     }
 }
 
-impl Decision {
+impl RetryDecision {
     /// Waits as decided, watching the port's availability in `outlook_tx`. Returns whether the
     /// client should start its attempts over.
-    pub(super) async fn wait(self, outlook_tx: &watch::Sender<Outlook>) -> bool {
+    pub(super) async fn wait(self, outlook_tx: &watch::Sender<InstanceAvailability>) -> bool {
         match self {
             Self::RetryAfterPause => {
-                sleep(RETRY_PAUSE).await;
+                sleep(RETRY_DELAY).await;
                 true
             }
             Self::RetryAfterInstance => {
-                wait_while(outlook_tx, Outlook::Routed, ROUTE_UPDATE_TIME).await;
-                wait_while(outlook_tx, Outlook::Expected, INSTANCE_WAIT_MAX).await;
-                *outlook_tx.borrow() == Outlook::Routed
+                wait_while(outlook_tx, InstanceAvailability::Routed, ROUTE_UPDATE_TIME).await;
+                wait_while(
+                    outlook_tx,
+                    InstanceAvailability::Expected,
+                    INSTANCE_WAIT_MAX,
+                )
+                .await;
+                *outlook_tx.borrow() == InstanceAvailability::Routed
             }
             Self::GiveUp => false,
         }
     }
 }
 
-async fn wait_while(outlook_tx: &watch::Sender<Outlook>, passing: Outlook, limit: Duration) {
+async fn wait_while(
+    outlook_tx: &watch::Sender<InstanceAvailability>,
+    passing: InstanceAvailability,
+    limit: Duration,
+) {
     let mut outlook_rx = outlook_tx.subscribe();
     drop(timeout(limit, outlook_rx.wait_for(|outlook| *outlook != passing)).await);
 }
@@ -161,7 +170,7 @@ async fn wait_while(outlook_tx: &watch::Sender<Outlook>, passing: Outlook, limit
 mod tests {
     use std::net::SocketAddr;
 
-    use super::{Decision::*, Failure::*, *};
+    use super::{RetryDecision::*, RetryableFailure::*, *};
     use crate::builtin::balance::EndpointPool;
 
     /// Selects one of `count` endpoints on other hosts.
@@ -175,7 +184,7 @@ mod tests {
     #[test]
     fn client_waits_only_for_a_host_without_a_substitute() {
         for (count, expected) in [(1, RetryAfterPause), (2, GiveUp)] {
-            let (selected, mut wait) = (one_of(count), ClientWait::of_request());
+            let (selected, mut wait) = (one_of(count), ClientWait::for_request());
             assert_eq!(wait.decide(SilentHost(&selected), Instant::now()), expected);
         }
     }
@@ -184,7 +193,7 @@ mod tests {
     fn new_clients_wait_only_at_the_beginning_of_an_outage() {
         let (selected, start) = (one_of(1), Instant::now());
         let at = |second| start + Duration::from_secs(second);
-        let decide = |second| ClientWait::of_request().decide(SilentHost(&selected), at(second));
+        let decide = |second| ClientWait::for_request().decide(SilentHost(&selected), at(second));
         assert_eq!(
             [1, 20, 21, 70].map(decide),
             [RetryAfterPause, RetryAfterPause, GiveUp, GiveUp]
@@ -197,7 +206,7 @@ mod tests {
     #[test]
     fn wait_ends_although_the_endpoint_answers_others() {
         let (selected, start) = (one_of(1), Instant::now());
-        let (mut wait, end) = (ClientWait::of_request(), start + HOST_WAIT_MAX);
+        let (mut wait, end) = (ClientWait::for_request(), start + HOST_WAIT_MAX);
         assert_eq!(wait.decide(SilentHost(&selected), start), RetryAfterPause);
         selected.upstream().record_contact(end);
         assert_eq!(wait.decide(SilentHost(&selected), end), GiveUp);
@@ -205,7 +214,7 @@ mod tests {
 
     #[test]
     fn client_waits_for_an_instance_once() {
-        for mut wait in [ClientWait::of_connection(), ClientWait::of_request()] {
+        for mut wait in [ClientWait::for_connection(), ClientWait::for_request()] {
             assert_eq!(wait.decide(NoEndpoint, Instant::now()), RetryAfterInstance);
             assert_eq!(wait.decide(NoEndpoint, Instant::now()), GiveUp);
         }
@@ -214,8 +223,8 @@ mod tests {
     #[test]
     fn only_a_connection_waits_anew_for_the_host_of_the_next_instance() {
         for (mut wait, expected) in [
-            (ClientWait::of_connection(), RetryAfterPause),
-            (ClientWait::of_request(), GiveUp),
+            (ClientWait::for_connection(), RetryAfterPause),
+            (ClientWait::for_request(), GiveUp),
         ] {
             let (old, new, start) = (one_of(1), one_of(1), Instant::now());
             let end = start + HOST_WAIT_MAX;
@@ -227,7 +236,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn wait_follows_the_outlook_within_its_limits() {
-        use Outlook::{Expected, None, Routed};
+        use InstanceAvailability::{Expected, None, Routed};
         // The outlook at the start, after 0.5 s and after 5 s; whether the client retries, and after how many milliseconds.
         for (decision, outlooks, expected) in [
             (GiveUp, [Expected; 3], (false, 0)),

@@ -2,13 +2,13 @@
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Mutex};
 
-use catalog::Namespace;
+use catalog::NetworkNamespace;
 
 use crate::lock;
 
 /// Namespaces by the address of their container.
 #[derive(Debug)]
-pub(super) struct ContainerNamespaces(Mutex<BTreeMap<IpAddr, Namespace>>);
+pub(super) struct ContainerNamespaces(Mutex<BTreeMap<IpAddr, NetworkNamespace>>);
 
 impl ContainerNamespaces {
     pub(super) fn new() -> Self {
@@ -16,7 +16,7 @@ impl ContainerNamespaces {
     }
 
     /// Applies the namespaces of new routes.
-    pub(super) fn follow(&self, namespaces: &BTreeMap<IpAddr, Namespace>) {
+    pub(super) fn update(&self, namespaces: &BTreeMap<IpAddr, NetworkNamespace>) {
         let mut current = lock(&self.0);
         if *current != *namespaces {
             current.clone_from(namespaces);
@@ -24,7 +24,7 @@ impl ContainerNamespaces {
     }
 
     /// Returns the namespace in which to open a socket for `ip`; `None` for that of the proxy.
-    pub(super) fn get(&self, ip: IpAddr) -> Option<Namespace> {
+    pub(super) fn get(&self, ip: IpAddr) -> Option<NetworkNamespace> {
         lock(&self.0).get(&ip).copied()
     }
 }

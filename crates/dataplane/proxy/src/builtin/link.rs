@@ -15,21 +15,21 @@ use tokio::net::TcpStream;
 use super::{
     nonblocking::{is_blocked, try_read},
     socket_options::set_socket_options,
-    tunnel::{Channel, Stream},
+    tunnel::{TlsChannel, TunnelStream},
 };
 
 /// Owned connection. Dropping it closes the connection gracefully.
 #[derive(Debug)]
 pub(super) enum Link {
     Tcp(TcpStream),
-    Tunnel(Stream),
+    Tunnel(TunnelStream),
 }
 
 /// Borrowed connection. One task may read and write at the same time.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Socket<'a> {
     Tcp(&'a TcpStream),
-    Tunnel(&'a Channel),
+    Tunnel(&'a TlsChannel),
 }
 
 impl Link {
@@ -51,10 +51,13 @@ impl Link {
         let lacks_defaults = match self {
             Self::Tcp(_) => true,
             // A pooled tunnel connection keeps the socket options of its previous stream.
-            Self::Tunnel(stream) => stream.channel().has_other_options.swap(is_special, Relaxed),
+            Self::Tunnel(stream) => stream
+                .channel()
+                .has_custom_options
+                .swap(is_special, Relaxed),
         };
         if is_special || lacks_defaults {
-            set_socket_options(self.socket().carrier(), unheard_max);
+            set_socket_options(self.socket().raw_tcp(), unheard_max);
         }
     }
 
@@ -65,10 +68,10 @@ impl Link {
 
     /// Returns whether an idle connection is fit for another request: open, and without unread data. Costs a system call
     /// only if the socket seems to be readable.
-    pub(super) fn is_quiet(&self) -> bool {
+    pub(super) fn is_reusable(&self) -> bool {
         match self {
             Self::Tcp(stream) => is_blocked(&stream.try_read(&mut [0])),
-            Self::Tunnel(stream) => stream.channel().is_quiet(),
+            Self::Tunnel(stream) => stream.channel().is_reusable(),
         }
     }
 }
@@ -83,7 +86,7 @@ impl<'a> Socket<'a> {
     }
 
     /// Like [`Self::tcp`], but does not mark a tunnel's socket options as changed.
-    fn carrier(self) -> &'a TcpStream {
+    fn raw_tcp(self) -> &'a TcpStream {
         match self {
             Self::Tcp(stream) => stream,
             Self::Tunnel(channel) => channel.tcp(),
@@ -123,7 +126,7 @@ impl<'a> Socket<'a> {
     /// Like [`Self::try_write`], but waits until the socket is writable.
     pub(super) fn poll_write(self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         loop {
-            ready!(self.carrier().poll_write_ready(cx))?;
+            ready!(self.raw_tcp().poll_write_ready(cx))?;
             let written = self.try_write(bytes);
             if !is_blocked(&written) {
                 return Poll::Ready(written);

@@ -18,14 +18,17 @@ use futures_util::future::BoxFuture;
 
 use super::{
     metrics::{
-        call_meter::{Holder, Meter},
-        refusals::Refusals,
+        call_meter::{CurrentInstance, Meter},
+        refusals::RefusedConnections,
     },
     served_port::ServedPort,
     upstream::Upstream,
 };
 use crate::{
-    calls::{Calls, InstanceCalls, InstanceName, Reading, Readout, Source, Unit, Unseen},
+    calls::{
+        CallSample, Calls, InstanceCalls, InstanceName, ReadingContext, Source, UndetectableErrors,
+        Unit,
+    },
     lock,
     plane::Counters,
 };
@@ -35,11 +38,11 @@ use crate::{
 const METERS_MAX: usize = 4096;
 /// Gap between two connections from one address after which the second gets a new meter. The Docker
 /// daemon takes longer than this to reassign a container's address.
-const REUSE_PAUSE_MIN: Duration = Duration::from_millis(100);
-/// Maximum number of replaced meters that still have open connections; `ENDED_MAX` limits those
+const ADDRESS_REUSE_GAP_MIN: Duration = Duration::from_millis(100);
+/// Maximum number of replaced meters that still have open connections; `CLOSED_MAX` limits those
 /// without. Beyond these limits, an address keeps its meter.
 const LINGERING_MAX: usize = 1024;
-const ENDED_MAX: usize = 8192;
+const CLOSED_MAX: usize = 8192;
 
 /// Meters of one proxy. Clones share them.
 #[derive(Debug, Clone, Default)]
@@ -51,7 +54,7 @@ struct AllMeters {
     /// Instances that have had a call. Each endpoint and each call in progress holds a reference.
     instances: Mutex<Vec<(InstanceName, Arc<Meter>)>>,
     /// Counters of refused connections, one for each connected stand-in.
-    refusals: Mutex<Vec<Weak<Mutex<Refusals>>>>,
+    refusals: Mutex<Vec<Weak<Mutex<RefusedConnections>>>>,
     /// Whether to look up the control groups of this host's clients, which costs a system call for each connection.
     has_host_network: AtomicBool,
 }
@@ -60,10 +63,10 @@ struct AllMeters {
 struct SourceMeters {
     /// Keyed by the port's memory address, which the entry's `Weak` keeps from being reused, and by
     /// client.
-    current: HashMap<(usize, CallerKey), Entry>,
+    current: HashMap<(usize, CallerKey), SourceMeter>,
     /// Replaced entries that still have open connections. `ended` holds the calls of those that
     /// have none.
-    lingering: Vec<Entry>,
+    lingering: Vec<SourceMeter>,
     ended: Vec<Calls>,
 }
 
@@ -75,7 +78,7 @@ enum CallerKey {
 }
 
 #[derive(Debug)]
-struct Entry {
+struct SourceMeter {
     /// Each connection holds a reference.
     meter: Arc<Meter>,
     client: CallerKey,
@@ -112,9 +115,9 @@ impl Meters {
     }
 
     /// Returns the meter of the instance at an endpoint.
-    pub(super) fn of_instance(&self, upstream: &Upstream) -> Option<Arc<Meter>> {
-        let mut holder = lock(&upstream.holder);
-        let Holder { name, meter } = holder.as_mut()?;
+    pub(super) fn instance_meter(&self, upstream: &Upstream) -> Option<Arc<Meter>> {
+        let mut holder = lock(&upstream.instance);
+        let CurrentInstance { name, meter } = holder.as_mut()?;
         let meter = meter.get_or_insert_with(|| {
             let meter = Arc::<Meter>::default();
             lock(&self.0.instances).push((name.clone(), meter.clone()));
@@ -125,7 +128,10 @@ impl Meters {
 
     /// Includes the refusals of a stand-in in all readings, until the result is dropped.
     #[cfg(target_os = "linux")]
-    pub(super) fn add_refusals(&self, refusals: Refusals) -> Arc<Mutex<Refusals>> {
+    pub(super) fn add_refusals(
+        &self,
+        refusals: RefusedConnections,
+    ) -> Arc<Mutex<RefusedConnections>> {
         let refusals = Arc::new(Mutex::new(refusals));
         let mut all = lock(&self.0.refusals);
         all.retain(|other| other.strong_count() > 0);
@@ -133,8 +139,8 @@ impl Meters {
         refusals
     }
 
-    /// Returns the calls since the last reading: see [`Reading`] for `has_host_network`.
-    pub fn take(&self, has_host_network: bool) -> Readout {
+    /// Returns the calls since the last reading: see [`ReadingContext`] for `has_host_network`.
+    pub fn take(&self, has_host_network: bool) -> CallSample {
         self.0.has_host_network.store(has_host_network, Relaxed);
         let mut calls = lock(&self.0.sources).take();
         for refusals in lock(&self.0.refusals).iter().filter_map(Weak::upgrade) {
@@ -159,12 +165,15 @@ impl Meters {
             is_used
         });
         lock(&self.0.instances).append(&mut meters);
-        Readout { calls, instances }
+        CallSample { calls, instances }
     }
 }
 
 impl Counters for Meters {
-    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Readout, String>> {
+    fn take_calls<'a>(
+        &'a self,
+        reading: ReadingContext<'a>,
+    ) -> BoxFuture<'a, Result<CallSample, String>> {
         Box::pin(async move { Ok(self.take(reading.has_host_network)) })
     }
 }
@@ -183,7 +192,7 @@ impl SourceMeters {
             None if self.current.len() >= METERS_MAX => key.1 = CallerKey::Host,
             _ => {}
         }
-        let entry = self.current.entry(key).or_insert_with(|| Entry {
+        let entry = self.current.entry(key).or_insert_with(|| SourceMeter {
             meter: Arc::default(),
             client: key.1,
             port: Arc::downgrade(port),
@@ -204,8 +213,8 @@ impl SourceMeters {
         let Some(mut entry) = self.current.remove(&key) else {
             return;
         };
-        match entry.open() {
-            0 if self.ended.len() < ENDED_MAX => self.ended.push(entry.take()),
+        match entry.open_connections() {
+            0 if self.ended.len() < CLOSED_MAX => self.ended.push(entry.take()),
             1.. if self.lingering.len() < LINGERING_MAX => self.lingering.push(entry),
             _ => drop(self.current.insert(key, entry)),
         }
@@ -219,14 +228,14 @@ impl SourceMeters {
     }
 }
 
-impl Entry {
-    fn open(&self) -> u64 {
+impl SourceMeter {
+    fn open_connections(&self) -> u64 {
         Arc::strong_count(&self.meter) as u64 - 1
     }
 
     fn may_have_another_client(&self, now: SystemTime) -> bool {
         let pause = now.duration_since(self.connected).unwrap_or_default();
-        matches!(self.client, CallerKey::Address(_)) && pause >= REUSE_PAUSE_MIN
+        matches!(self.client, CallerKey::Address(_)) && pause >= ADDRESS_REUSE_GAP_MIN
     }
 
     /// Moves the entry's calls to `all`. Returns whether more may follow.
@@ -239,7 +248,7 @@ impl Entry {
 
     fn take(&mut self) -> Calls {
         // Read before the counts: a connection that closes in between may still add to them.
-        let open = self.open();
+        let open = self.open_connections();
         if let Some(port) = self.port.upgrade() {
             self.service = port.service();
         }
@@ -254,8 +263,8 @@ impl Entry {
             unit: self.unit,
             open,
             unseen: match self.unit {
-                Unit::Connections => Unseen::BUILTIN_CONTENT,
-                Unit::Requests => Unseen::NONE,
+                Unit::Connections => UndetectableErrors::BUILTIN_CONTENT,
+                Unit::Requests => UndetectableErrors::NONE,
             },
             ..self.meter.take()
         }
@@ -272,7 +281,7 @@ mod tests {
     fn open_connection_counts_for_the_current_service_of_its_port() {
         let (meters, port) = (Meters::default(), ([192, 168, 168, 168], 80).into());
         let port = Arc::new(ServedPort::new(port));
-        port.follow(&route("old", ProxyMode::default(), &[]));
+        port.apply_route(&route("old", ProxyMode::default(), &[]));
         let meter = meters.open(&port, Protocol::Tcp, ([172, 17, 0, 2], 1).into());
         let take = || {
             let figures = |calls: Calls| (calls.service, calls.total, calls.open);
@@ -280,7 +289,7 @@ mod tests {
         };
         meter.count_call();
         assert_eq!(take(), [("old".to_owned(), 1, 1)]);
-        port.follow(&route("new", ProxyMode::default(), &[]));
+        port.apply_route(&route("new", ProxyMode::default(), &[]));
         assert_eq!(take(), [("new".to_owned(), 0, 1)]);
         meter.count_call();
         drop((meter, port));
@@ -333,8 +342,8 @@ mod tests {
         let mut route = route("web", ProxyMode::Http, &[([10, 0, 0, 1], 80).into()]);
         for (id, calls) in [("old", 2), ("new", 3)] {
             id.clone_into(&mut route.endpoints[0].id);
-            port.follow(&route);
-            let meter = meters.of_instance(&port.pool.upstreams()[0]).unwrap();
+            port.apply_route(&route);
+            let meter = meters.instance_meter(&port.pool.upstreams()[0]).unwrap();
             (0..calls).for_each(|_| meter.count_call());
         }
         let instances = meters.take(false).instances;

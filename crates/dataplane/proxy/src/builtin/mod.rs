@@ -61,8 +61,8 @@ pub use self::{
     listen::port_table::Listeners,
     meter_registry::Meters,
     plane::{BuiltinPlane, ListenerHandover},
-    tunnel::Paths,
-    tunnel_server::Acceptor,
+    tunnel::GuestTunnels,
+    tunnel_server::TunnelAcceptor,
 };
 pub use crate::plane::status::builtin::{
     BUCKET_BOUNDS_MICROS, EndpointStatus, ListenError, ListenState, PlaneStatus, PortStatus,

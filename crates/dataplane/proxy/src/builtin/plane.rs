@@ -20,12 +20,12 @@ use super::{
     PlaneStatus,
     access_log::AccessLog,
     limits::Options,
-    listen::port_table::{Listeners, Ports},
+    listen::port_table::{Listeners, PortTable},
     meter_registry::Meters,
-    proxy_state::Shared,
+    proxy_state::ProxyState,
     served_port::ServedPort,
-    tunnel::Paths,
-    tunnel_server::Acceptor,
+    tunnel::GuestTunnels,
+    tunnel_server::TunnelAcceptor,
     udp,
 };
 use crate::{
@@ -41,7 +41,7 @@ const RETRY_MIN: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 /// Time after a hand-over during which idle clients are not closed. Within it, a busy client gets a
 /// response that asks it to reconnect.
-const LAST_REQUEST_TIME: Duration = Duration::from_millis(500);
+const IDLE_CLOSE_DELAY: Duration = Duration::from_millis(500);
 
 /// Hand-over of listening sockets from one plane to the next, so that the ports are never closed in between.
 #[derive(Debug)]
@@ -53,7 +53,7 @@ pub struct ListenerHandover {
     /// then runs until its last connection closes, however long that takes.
     pub successor_tx: oneshot::Sender<Listeners>,
     /// Cancelled when the successor has opened its own sockets for the ports that are steered or redirected.
-    pub relieved: CancellationToken,
+    pub successor_ready: CancellationToken,
     /// Cancelled when this plane's last routes are out of date. Idle client connections are then
     /// closed, so that their next request goes to the successor.
     pub outdated: CancellationToken,
@@ -67,10 +67,10 @@ pub struct ListenerHandover {
 /// to finish.
 #[derive(Debug)]
 pub struct BuiltinPlane {
-    shared: Arc<Shared>,
+    shared: Arc<ProxyState>,
     /// Routes in force.
     routes: Arc<Routes>,
-    ports: Ports,
+    ports: PortTable,
     stand_ins: StandIns,
     retries: Backoff,
     handover: Option<ListenerHandover>,
@@ -84,17 +84,17 @@ impl Plane for BuiltinPlane {
         let before = std::mem::replace(&mut self.routes, view.routes.clone());
         *lock(&self.shared.host) = view.routes.host;
         let tunnels = &view.routes.tunnels;
-        self.shared.namespaces.follow(&tunnels.namespaces);
+        self.shared.namespaces.update(&tunnels.namespaces);
         if !self.shared.tunnels.has_settings(tunnels) {
             // Update the targets before the keys: a peer that waits for the keys requests its
             // target immediately.
-            self.shared.tunnel_targets.follow(tunnels);
-            self.shared.tunnels.follow(tunnels);
+            self.shared.tunnel_targets.apply_settings(tunnels);
+            self.shared.tunnels.apply_settings(tunnels);
         }
         self.shared.close_signals.extend(&view.routes);
         self.stand_ins.follow(&view.routes);
-        let changed = self.ports.follow(&before, &view.routes).await;
-        self.shared.close_signals.cut(&view.routes);
+        let changed = self.ports.apply_routes(&before, &view.routes).await;
+        self.shared.close_signals.close_disallowed(&view.routes);
         self.fit_capacity();
         self.publish_some(&changed);
         self.next_retry()
@@ -113,7 +113,7 @@ impl Plane for BuiltinPlane {
                 .sessions
                 .evict_idle(udp::IDLE_TIMEOUT_CROWDED, now);
         }
-        self.shared.tunnels.tidy(now);
+        self.shared.tunnels.sweep(now);
         self.shared.log_recovery(now);
         self.publish();
         self.next_retry()
@@ -136,7 +136,7 @@ impl Plane for BuiltinPlane {
 
     async fn event(&mut self) -> NextCheck {
         tokio::select! {
-            () = self.shared.news.notified() => self.publish(),
+            () = self.shared.status_changed.notified() => self.publish(),
             () = self.shared.shortage.notified() => self.close_idle(),
             () = self.ports.firewall_changed() => return Some(tokio::time::Instant::now()),
         }
@@ -156,12 +156,12 @@ impl BuiltinPlane {
     /// may use all of its file descriptors. Otherwise it uses only a share.
     pub fn new(options: &Options, bind: IpAddr, mut handover: Option<ListenerHandover>) -> Self {
         let share = handover.as_ref().map_or(SHARE_IN_AGENT, |_| 1);
-        let shared = Arc::new(Shared::new(options, descriptors::limit() / share));
+        let shared = Arc::new(ProxyState::new(options, descriptors::limit() / share));
         let inherited = handover
             .as_mut()
             .map(|handover| std::mem::take(&mut handover.inherited));
         Self {
-            ports: Ports::new(
+            ports: PortTable::new(
                 bind,
                 options.gossip_port,
                 shared.clone(),
@@ -178,8 +178,8 @@ impl BuiltinPlane {
 
     /// Serves each open port at this address too, if the machine has it. For a plane without a hand-over.
     #[must_use]
-    pub fn also_at(mut self, twin_bind: IpAddr) -> Self {
-        self.ports.twin_bind = Some(twin_bind);
+    pub fn with_secondary_address(mut self, twin_bind: IpAddr) -> Self {
+        self.ports.secondary_bind = Some(twin_bind);
         self
     }
 
@@ -189,13 +189,13 @@ impl BuiltinPlane {
     }
 
     /// Returns the acceptor for inbound tunnels from other hosts.
-    pub fn acceptor(&self) -> Acceptor {
-        Acceptor(self.shared.clone())
+    pub fn acceptor(&self) -> TunnelAcceptor {
+        TunnelAcceptor(self.shared.clone())
     }
 
     /// Returns the tunnels to other hosts, for a guest.
-    pub fn paths(&self) -> Paths {
-        Paths(self.shared.tunnels.clone())
+    pub fn guest_tunnels(&self) -> GuestTunnels {
+        GuestTunnels(self.shared.tunnels.clone())
     }
 
     /// Returns the counters of calls.
@@ -212,7 +212,7 @@ impl BuiltinPlane {
         Some(
             self.retries
                 .pending()
-                .unwrap_or_else(|| self.retries.delay()),
+                .unwrap_or_else(|| self.retries.next_deadline()),
         )
     }
 
@@ -225,7 +225,7 @@ impl BuiltinPlane {
 
     fn fit_capacity(&self) {
         let taken = self.ports.descriptors() + self.stand_ins.descriptors();
-        self.shared.capacity.fit(taken);
+        self.shared.capacity.adjust_for_ports(taken);
     }
 
     /// Closes idle connections to endpoints.
@@ -284,7 +284,7 @@ impl BuiltinPlane {
             tunnels: self
                 .shared
                 .tunnels
-                .status(self.shared.tunnel_targets.called()),
+                .status(self.shared.tunnel_targets.used_addresses()),
             accept_failures: self.shared.accept_failures.load(Relaxed),
             access_lines_dropped: self
                 .shared
@@ -302,7 +302,7 @@ impl BuiltinPlane {
         let listeners = self.ports.hand_over().await;
         // If the successor is gone, clients are refused until another process listens.
         let _ = handover.successor_tx.send(listeners);
-        let relieved = handover.relieved.cancelled();
+        let relieved = handover.successor_ready.cancelled();
         handover.stop.run_until_cancelled(relieved).await;
         self.stand_ins.close().await;
         self.ports.release_redirects().await;
@@ -313,7 +313,7 @@ impl BuiltinPlane {
         self.shared.retiring.cancel();
         self.shared.connections.close();
         let mut outdated = std::pin::pin!(async {
-            tokio::time::sleep(LAST_REQUEST_TIME).await;
+            tokio::time::sleep(IDLE_CLOSE_DELAY).await;
             handover.outdated.cancelled().await;
         });
         let mut has_homes = !self.routes.homes.is_empty();
@@ -324,15 +324,15 @@ impl BuiltinPlane {
                 () = handover.stop.cancelled() => break,
                 () = &mut outdated, if !self.shared.closing.is_cancelled() => {
                     self.shared.closing.cancel();
-                    self.shared.close_signals.cut_all_but(self.routes.homes.clone());
+                    self.shared.close_signals.close_all_except(self.routes.homes.clone());
                 }
                 () = handover.home_moved.cancelled(), if has_homes => {
                     has_homes = false;
-                    self.shared.close_signals.cut_all_but(Arc::default());
+                    self.shared.close_signals.close_all_except(Arc::default());
                 }
                 _ = checks.tick() => {
                     self.ports.close_unused();
-                    self.shared.tunnels.tidy(Instant::now());
+                    self.shared.tunnels.sweep(Instant::now());
                 }
             }
         }

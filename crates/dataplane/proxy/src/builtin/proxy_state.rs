@@ -22,12 +22,12 @@ use super::{
     dial_in_namespace::ContainerNamespaces,
     limits::{
         Limits, Options,
-        client_capacity::Capacity,
-        ephemeral_ports::LocalPorts,
-        udp_sessions::{Seat, SessionBudget},
+        client_capacity::ClientCapacity,
+        ephemeral_ports::EphemeralPortCache,
+        udp_sessions::{SessionBudget, SessionSlot},
     },
     meter_registry::Meters,
-    metrics::port_counters::Tally,
+    metrics::port_counters::CountGuard,
     served_port::ServedPort,
     tunnel::Tunnels,
     tunnel_targets::TunnelTargets,
@@ -35,15 +35,15 @@ use super::{
 use crate::{client_acl::ClientAcl, lock};
 
 /// Backoff after an operation failed for lack of a file descriptor.
-pub(super) const SHORTAGE_PAUSE: Duration = Duration::from_millis(50);
+pub(super) const SHORTAGE_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Common state of all listeners and connections.
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct ProxyState {
     pub(super) limits: Limits,
     pub(super) client_acl: ClientAcl,
-    pub(super) capacity: Capacity,
-    pub(super) local_ports: LocalPorts,
+    pub(super) capacity: ClientCapacity,
+    pub(super) local_ports: EphemeralPortCache,
     pub(super) sessions: Arc<SessionBudget>,
     pub(super) connections: TaskTracker,
     pub(super) tunnels: Arc<Tunnels>,
@@ -61,7 +61,7 @@ pub(super) struct Shared {
     /// Address of this host in the cluster.
     pub(super) host: Mutex<Option<IpAddr>>,
     /// Notifies of a change of the status that cannot wait for the next check.
-    pub(super) news: Notify,
+    pub(super) status_changed: Notify,
     pub(super) accept_failures: AtomicU64,
     /// Rate-limits the logging of accept failures, which affect every connection or none.
     pub(super) accept_failure: Mutex<RepeatedFailure>,
@@ -73,7 +73,7 @@ pub(super) struct Shared {
     pub(super) shortage: Notify,
 }
 
-impl Shared {
+impl ProxyState {
     pub(super) fn new(options: &Options, descriptors: usize) -> Self {
         let limits = options.limits;
         let open = |path: &PathBuf| {
@@ -89,8 +89,8 @@ impl Shared {
             retiring: CancelFlag::default(),
             closing: CancelFlag::default(),
             access_log: options.access_log.as_ref().and_then(open),
-            capacity: Capacity::new(descriptors, limits.connections_max),
-            local_ports: LocalPorts::new(),
+            capacity: ClientCapacity::new(descriptors, limits.connections_max),
+            local_ports: EphemeralPortCache::new(),
             sessions: Arc::new(SessionBudget::new()),
             connections: TaskTracker::new(),
             tunnels: Arc::new(Tunnels::new(options, descriptors)),
@@ -100,7 +100,7 @@ impl Shared {
             close_signals: CloseSignals::default(),
             cut_off: CancelFlag::default(),
             host: Mutex::default(),
-            news: Notify::new(),
+            status_changed: Notify::new(),
             accept_failures: AtomicU64::new(0),
             accept_failure: Mutex::default(),
             crowding: Mutex::default(),
@@ -124,12 +124,12 @@ impl Shared {
     /// Returns the affinity of a connection or a UDP session.
     pub(super) fn affinity(&self, client: IpAddr, port: &ServedPort) -> Option<Affinity> {
         port.stickiness()?
-            .of_connection(self.client_address(client, port))
+            .connection_affinity(self.client_address(client, port))
     }
 
     /// Returns whether a client's connection should close after the current response: because
     /// another plane serves the port, or because other clients wait for a permit.
-    pub(super) fn ends_connections(&self, port: &ServedPort) -> bool {
+    pub(super) fn should_close_clients(&self, port: &ServedPort) -> bool {
         self.retiring.is_cancelled() || port.is_closed() || self.is_crowded()
     }
 
@@ -139,7 +139,7 @@ impl Shared {
     }
 
     /// Admits a UDP session for the service port or instance at `address`: see [`SessionBudget::admit`].
-    pub(super) fn admit_session(&self, address: SocketAddr) -> Option<Seat> {
+    pub(super) fn admit_session(&self, address: SocketAddr) -> Option<SessionSlot> {
         let now = Instant::now();
         let ports = self.local_ports.range(now);
         self.sessions.admit(address, &self.capacity, &ports, now)
@@ -149,37 +149,37 @@ impl Shared {
     /// descriptor.
     pub(super) async fn wait_for_descriptor(&self) {
         self.shortage.notify_one();
-        tokio::time::sleep(SHORTAGE_PAUSE).await;
+        tokio::time::sleep(SHORTAGE_BACKOFF).await;
     }
 
     /// Logs the end of repeated problems.
     pub(super) fn log_recovery(&self, now: Instant) {
-        if let Some(failures) = lock(&self.accept_failure).ends(now) {
+        if let Some(failures) = lock(&self.accept_failure).take_if_resolved(now) {
             tracing::info!(failures, "connections are accepted again");
         }
-        if let Some(waits) = lock(&self.crowding).ends(now) {
+        if let Some(waits) = lock(&self.crowding).take_if_resolved(now) {
             tracing::info!(waits, "the proxy has free connections again");
         }
     }
 }
 
 /// Acquires a client permit. While none is free, signals connections in http and ws mode to close.
-pub(super) async fn wait_for_turn(
+pub(super) async fn acquire_client_permit(
     address: SocketAddr,
-    shared: &Shared,
+    shared: &ProxyState,
 ) -> Option<OwnedSemaphorePermit> {
     let capacity = &shared.capacity;
     if let Ok(permit) = capacity.permits.clone().try_acquire_owned() {
         return Some(permit);
     }
-    if lock(&shared.crowding).begins(Instant::now()) {
+    if lock(&shared.crowding).record_failure(Instant::now()) {
         tracing::warn!(
             %address,
             open_files_limit = sys::process::descriptors::limit(),
             "all {} connections of the proxy are in use; new ones wait", capacity.max()
         );
     }
-    let _waiting = Tally::new(&shared.crowded_ports);
+    let _waiting = CountGuard::new(&shared.crowded_ports);
     // Fails only if the semaphore is closed, which never happens.
     capacity.permits.clone().acquire_owned().await.ok()
 }

@@ -19,7 +19,7 @@ pub(super) const KEEPALIVE_SHORT: TcpKeepalive = TcpKeepalive::new()
 
 /// Idle time after which a pooled connection returns to [`KEEPALIVE`]: before its first probe of [`KEEPALIVE_SHORT`], but not
 /// between the requests of a busy pool, which would cost system calls.
-pub(super) const REST_DELAY: Duration = Duration::from_secs(2);
+pub(super) const KEEPALIVE_RELAX_DELAY: Duration = Duration::from_secs(2);
 
 /// Time after which the endpoint's host is watched for a request that can be repeated: see [`watch_host`].
 pub(super) const HOST_WATCH_DELAY: Duration = Duration::from_millis(300);
@@ -72,7 +72,7 @@ pub(super) fn set_user_timeout(stream: &TcpStream, unheard_max: Option<Duration>
 }
 
 /// Fails with `TimedOut` if `step` takes longer than `limit`.
-pub(super) async fn within<T>(
+pub(super) async fn with_io_timeout<T>(
     limit: Duration,
     step: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {

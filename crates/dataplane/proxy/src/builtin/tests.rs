@@ -30,16 +30,16 @@ use tokio_util::sync::CancellationToken;
 
 use routes::{Route, Routes, View};
 
-use super::{proxy_state::Shared, served_port::ServedPort, *};
+use super::{proxy_state::ProxyState, served_port::ServedPort, *};
 use crate::{
     is_listener,
     plane::Planes,
-    test_data::{PATIENCE, assert_contains, eventually, route, soon},
+    test_data::{STEP_TIMEOUT, assert_contains, eventually, route, within_timeout},
 };
 
-/// Like [`soon`], for a step that must not fail.
+/// Like [`within_timeout`], for a step that must not fail.
 async fn succeed<T, E: std::fmt::Debug>(what: &str, step: impl Future<Output = Result<T, E>>) -> T {
-    soon(what, step).await.expect(what)
+    within_timeout(what, step).await.expect(what)
 }
 
 /// Limits with a short status interval, so that tests do not wait for counts.
@@ -86,7 +86,7 @@ struct Rig {
     status_rx: watch::Receiver<Arc<PlaneStatus>>,
     shutdown: CancellationToken,
     plane: JoinHandle<()>,
-    acceptor: Acceptor,
+    acceptor: TunnelAcceptor,
 }
 
 impl Rig {
@@ -100,7 +100,7 @@ impl Rig {
     }
 
     fn at(address: SocketAddr, options: &Options, handover: Option<ListenerHandover>) -> Self {
-        let (views_tx, views_rx) = watch::channel(View::of_routes(Routes::default()));
+        let (views_tx, views_rx) = watch::channel(View::from_routes(Routes::default()));
         let plane = BuiltinPlane::new(options, address.ip(), handover);
         let (status_rx, shutdown) = (plane.status(), CancellationToken::new());
         let acceptor = plane.acceptor();
@@ -134,7 +134,7 @@ impl Rig {
         change(&mut routes);
         routes.number += 1;
         let number = routes.number;
-        self.views_tx.send_replace(View::of_routes(routes));
+        self.views_tx.send_replace(View::from_routes(routes));
         let is_served =
             |status: &Arc<PlaneStatus>| status.report().served.unwrap().routes == number;
         succeed("the routes", self.status_rx.wait_for(is_served)).await;
@@ -245,7 +245,7 @@ async fn pass_exactly(from: &mut TcpStream, to: &mut TcpStream, bytes: &[u8]) {
 /// Reads until the end of the stream, and returns the error if it is not an orderly one.
 async fn read_to_end(stream: &mut TcpStream) -> (Vec<u8>, Result<(), ErrorKind>) {
     let mut bytes = Vec::new();
-    let end = soon("the end", stream.read_to_end(&mut bytes)).await;
+    let end = within_timeout("the end", stream.read_to_end(&mut bytes)).await;
     (bytes, end.map(drop).map_err(|error| error.kind()))
 }
 
@@ -326,7 +326,7 @@ fn dead_endpoint() -> (SocketAddr, tokio::net::TcpSocket) {
 }
 
 /// Returns one counter for each endpoint of a port.
-fn each(port: &PortStatus, figure: impl Fn(&EndpointStatus) -> u64) -> Vec<u64> {
+fn per_endpoint(port: &PortStatus, figure: impl Fn(&EndpointStatus) -> u64) -> Vec<u64> {
     port.endpoints.iter().map(figure).collect()
 }
 
@@ -351,7 +351,10 @@ async fn consecutive_connections_alternate_between_endpoints() {
     let all_ended = |port: &PortStatus| (port.connections_total, port.connections_open) == (10, 0);
     let port = rig.port(all_ended).await;
     assert_eq!((port.to_endpoints_bytes, port.to_clients_bytes), (50, 60));
-    assert_eq!(each(&port, |endpoint| endpoint.connections_total), [5, 5]);
+    assert_eq!(
+        per_endpoint(&port, |endpoint| endpoint.connections_total),
+        [5, 5]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -361,9 +364,9 @@ async fn concurrent_connections_are_balanced_and_lose_no_byte() {
     for _ in 0..200 {
         clients.push(rig.connect().await);
     }
-    let totals = |port: &PortStatus| each(port, |endpoint| endpoint.connections_total);
+    let totals = |port: &PortStatus| per_endpoint(port, |endpoint| endpoint.connections_total);
     let port = rig.port(|port| totals(port) == [100, 100]).await;
-    let open = each(&port, |endpoint| endpoint.connections_open);
+    let open = per_endpoint(&port, |endpoint| endpoint.connections_open);
     assert_eq!(open, [100, 100]);
     rig.until("200", |status| status.connections_open == 200)
         .await;
@@ -376,11 +379,14 @@ async fn concurrent_connections_are_balanced_and_lose_no_byte() {
             assert!(received[..received.len() - 1] == *sent, "{number}");
         });
     }
-    soon("all transfers", transfers.join_all()).await;
+    within_timeout("all transfers", transfers.join_all()).await;
     let port = rig.port(|port| port.connections_open == 0).await;
     assert_eq!(port.to_endpoints_bytes, 40_000_000);
-    assert_eq!(each(&port, |endpoint| endpoint.sent_bytes), [20_000_000; 2]);
-    let received = each(&port, |endpoint| endpoint.received_bytes);
+    assert_eq!(
+        per_endpoint(&port, |endpoint| endpoint.sent_bytes),
+        [20_000_000; 2]
+    );
+    let received = per_endpoint(&port, |endpoint| endpoint.received_bytes);
     assert_eq!(received, [20_000_100; 2]);
 }
 
@@ -394,7 +400,7 @@ async fn unreachable_endpoint_is_skipped_and_avoided() {
     let port = rig.port(|port| port.to_clients_bytes == 24).await;
     assert!((1..4).contains(&port.connect_failures), "{port:?}");
     assert_eq!(port.connections_unserved, 0);
-    let failures = each(&port, |endpoint| endpoint.connect_failures);
+    let failures = per_endpoint(&port, |endpoint| endpoint.connect_failures);
     assert_eq!(failures, [0, port.connect_failures]);
     assert!(port.endpoints[1].ejections >= 1, "{port:?}");
 }
@@ -530,7 +536,7 @@ async fn connections_beyond_the_limit_wait_for_their_turn() {
 #[tokio::test]
 async fn shutdown_closes_listeners_at_once_and_lets_connections_finish() {
     let mut limits = quick();
-    limits.drain_deadline = PATIENCE;
+    limits.drain_deadline = STEP_TIMEOUT;
     let mut rig = Rig::tcp(limits, &[echo("A").await]).await;
     let mut client = rig.connect().await;
     ping(&mut client).await;
@@ -559,7 +565,7 @@ async fn drain_ends_at_its_deadline() {
 #[tokio::test]
 async fn routes_outlive_their_sender() {
     let mut rig = Rig::tcp(quick(), &[echo("A").await]).await;
-    rig.views_tx = watch::Sender::new(View::of_routes(Routes::default()));
+    rig.views_tx = watch::Sender::new(View::from_routes(Routes::default()));
     assert_eq!(rig.exchange("hello").await, "helloA");
     rig.stop().await;
 }

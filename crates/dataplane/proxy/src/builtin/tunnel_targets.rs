@@ -23,7 +23,7 @@ impl TunnelTargets {
     }
 
     /// Addresses of the TCP targets whose streams have carried data. The order changes only with the targets.
-    pub(super) fn called(&self) -> Vec<SocketAddr> {
+    pub(super) fn used_addresses(&self) -> Vec<SocketAddr> {
         let targets = lock(&self.0);
         let called = targets.values().filter(|(protocol, upstream)| {
             let has_data =
@@ -36,7 +36,7 @@ impl TunnelTargets {
     }
 
     /// Applies the targets of new routes.
-    pub(super) fn follow(&self, settings: &routes::Tunnels) {
+    pub(super) fn apply_settings(&self, settings: &routes::Tunnels) {
         let own = settings.targets.iter();
         let own = own.map(|(tag, target)| (*tag, (target.protocol, Destination::from(*target))));
         let onward = settings.guest_targets.iter().filter_map(|(tag, target)| {

@@ -31,10 +31,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     balance::SelectedEndpoint,
-    limits::udp_sessions::Seat,
+    limits::udp_sessions::SessionSlot,
     metrics::call_meter::Meter,
     nonblocking::is_blocked,
-    proxy_state::Shared,
+    proxy_state::ProxyState,
     served_port::ServedPort,
     tcp::{
         connection::{ConnectionGuard, admit},
@@ -59,7 +59,7 @@ pub(super) const IDLE_TIMEOUT_CROWDED: Duration = Duration::from_secs(1);
 /// Interval between two checks of all sessions.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Backoff after a socket error, so that a persistent error does not become a busy loop.
-const ERROR_PAUSE: Duration = Duration::from_millis(100);
+const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 /// Size of one receive buffer, into which the kernel may coalesce datagrams (GRO). Only the used
 /// part takes memory.
 const BUFFER_BYTES: usize = 64 * 1024;
@@ -67,7 +67,7 @@ const BUFFER_BYTES: usize = 64 * 1024;
 const BATCH: usize = 8;
 /// Maximum number of datagrams that are resent after an endpoint has refused them. DNS resolvers
 /// send two at once, for A and AAAA.
-const REPEATED_MAX: usize = 4;
+const RESEND_MAX: usize = 4;
 
 /// Size of a socket's kernel buffer. It holds about 10,000 small datagrams, for bursts such as
 /// metrics that many processes send at once. The kernel doubles the value for its bookkeeping. Only
@@ -119,10 +119,10 @@ impl ServiceSocket {
     pub(super) async fn serve(
         self: Arc<Self>,
         port: Arc<ServedPort>,
-        shared: Arc<Shared>,
+        shared: Arc<ProxyState>,
         stop: CancellationToken,
     ) {
-        let mut relay = Relay {
+        let mut relay = UdpRelay {
             port,
             shared,
             socket: self.clone(),
@@ -136,11 +136,11 @@ impl ServiceSocket {
             tokio::select! {
                 biased;
                 () = &mut stopped => return,
-                _ = checks.tick() => relay.tidy(Instant::now()),
+                _ = checks.tick() => relay.prune_sessions(Instant::now()),
                 ready = self.socket.readable() => {
                     let sessions = relay.sessions.len();
                     if ready.is_err() || RECEIVED.with_borrow_mut(|memory| relay.receive(memory)).is_err() {
-                        tokio::time::sleep(ERROR_PAUSE).await;
+                        tokio::time::sleep(ERROR_BACKOFF).await;
                     } else if relay.sessions.len() > sessions {
                         // Yield, so that in a burst of new clients, sessions relay their replies
                         // before later ones evict them.
@@ -164,12 +164,12 @@ impl ServiceSocket {
     /// Sets `SO_REUSEADDR`, so that a later socket can bind this port. This socket is about to
     /// close, but a proxy of a released version that handed it over may keep it open until its last
     /// TCP connection ends.
-    pub(super) fn yield_number(&self) {
+    pub(super) fn allow_rebind(&self) {
         let _ = SockRef::from(&self.socket).set_reuse_address(true);
     }
 
     /// Duplicates the socket's descriptor for the next proxy. This one still sends replies.
-    pub(super) fn share(&self) -> io::Result<std::net::UdpSocket> {
+    pub(super) fn try_clone(&self) -> io::Result<std::net::UdpSocket> {
         Ok(SockRef::from(&self.socket).try_clone()?.into())
     }
 
@@ -226,21 +226,21 @@ struct UdpClient {
     requested: Option<IpAddr>,
 }
 
-struct Relay {
+struct UdpRelay {
     port: Arc<ServedPort>,
-    shared: Arc<Shared>,
+    shared: Arc<ProxyState>,
     socket: Arc<ServiceSocket>,
-    sessions: HashMap<UdpClient, Arc<Session>>,
+    sessions: HashMap<UdpClient, Arc<UdpSession>>,
     stop: CancellationToken,
     /// Number of the latest batch of datagrams.
     batch: u64,
 }
 
-impl Relay {
+impl UdpRelay {
     /// Removes sessions that have ended, and sessions with a reserve endpoint if a preferred one is
     /// available again. Those clients get a new session; replies to the old one are still relayed.
-    fn tidy(&mut self, now: Instant) {
-        let outranked = self.port.pool.outranked(now);
+    fn prune_sessions(&mut self, now: Instant) {
+        let outranked = self.port.pool.unneeded_reserve(now);
         self.sessions.retain(|_, session| {
             let association = session.association();
             association
@@ -286,7 +286,7 @@ impl Relay {
         let is_private = self.port.gate.is_private();
         // A datagram that arrives on another interface may be spoofed, so it needs its own access
         // check.
-        let is_known = |session: &Arc<Session>| session.is_admitted && session.origin == origin;
+        let is_known = |session: &Arc<UdpSession>| session.is_admitted && session.origin == origin;
         if is_private && !session.is_some_and(is_known) && !admit(origin, &self.port, &self.shared)
         {
             return;
@@ -300,7 +300,7 @@ impl Relay {
         let meters = &self.shared.meters;
         let meter = meters.open(&self.port, catalog::Protocol::Udp, client.address);
         meter.count_call();
-        if let Some(session) = self.begin(client, origin, is_private, &meter, datagram) {
+        if let Some(session) = self.start_session(client, origin, is_private, &meter, datagram) {
             self.sessions.insert(client, session);
         } else {
             self.port.counts.unserved.fetch_add(1, Relaxed);
@@ -310,15 +310,15 @@ impl Relay {
 
     /// Starts a session with its first datagram. Returns `None` if there is no endpoint or no free
     /// descriptor, or if access control rejects the client.
-    fn begin(
+    fn start_session(
         &self,
         client: UdpClient,
         origin: ClientAddress,
         is_admitted: bool,
         meter: &Arc<Meter>,
         datagram: &[u8],
-    ) -> Option<Arc<Session>> {
-        let target = Target {
+    ) -> Option<Arc<UdpSession>> {
+        let target = SessionTarget {
             association: Arc::new(Association::open(
                 client,
                 &self.port,
@@ -328,7 +328,7 @@ impl Relay {
             latest: Vec::new(),
             batch: self.batch,
         };
-        let session = Arc::new(Session {
+        let session = Arc::new(UdpSession {
             client,
             origin,
             is_admitted,
@@ -341,7 +341,7 @@ impl Relay {
         }
         self.port.counts.total.fetch_add(1, Relaxed);
         session.forward(datagram, self.batch, &self.port);
-        let replies = Replies {
+        let replies = ReplyRelay {
             guard: ConnectionGuard::new(self.port.clone(), meter.clone(), None),
             session: session.clone(),
             socket: Arc::downgrade(&self.socket),
@@ -366,7 +366,7 @@ fn origin_of(meta: &RecvMeta) -> ClientAddress {
 
 /// Datagrams between one client and one endpoint.
 #[derive(Debug)]
-struct Session {
+struct UdpSession {
     client: UdpClient,
     /// Origin of the first datagram.
     origin: ClientAddress,
@@ -374,15 +374,15 @@ struct Session {
     /// check clients.
     is_admitted: bool,
     /// `None` after the end of the session.
-    target: Mutex<Option<Target>>,
-    seat: Seat,
+    target: Mutex<Option<SessionTarget>>,
+    seat: SessionSlot,
     /// Whether the client has sent only one datagram.
     is_single: AtomicBool,
 }
 
 /// The current endpoint of a session, with the datagrams to resend if it refuses them.
 #[derive(Debug)]
-struct Target {
+struct SessionTarget {
     association: Arc<Association>,
     /// Datagrams of the latest batch, and all that followed a refusal.
     latest: Vec<Vec<u8>>,
@@ -390,7 +390,7 @@ struct Target {
     batch: u64,
 }
 
-impl Session {
+impl UdpSession {
     /// Returns the current association with an endpoint; `None` after the session has ended.
     fn association(&self) -> Option<Arc<Association>> {
         Some(lock(&self.target).as_ref()?.association.clone())
@@ -398,7 +398,7 @@ impl Session {
 
     /// Returns whether the client may use the endpoint that was just selected. The route may have turned private since
     /// its datagram arrived.
-    fn may_proceed(&self, port: &ServedPort, shared: &Shared) -> bool {
+    fn may_proceed(&self, port: &ServedPort, shared: &ProxyState) -> bool {
         self.is_admitted || !port.gate.is_private() || admit(self.origin, port, shared)
     }
 
@@ -419,7 +419,7 @@ impl Session {
         if is_next && !target.association.refused.is_cancelled() {
             target.latest.clear();
         }
-        if target.latest.len() < REPEATED_MAX {
+        if target.latest.len() < RESEND_MAX {
             target.latest.push(datagram.to_vec());
         }
         true
@@ -427,10 +427,10 @@ impl Session {
 
     /// Replaces an endpoint that has refused datagrams, and sends them to the next one. Returns `false` if there is
     /// none.
-    fn redirect(
+    fn fail_over(
         &self,
         port: &ServedPort,
-        shared: &Arc<Shared>,
+        shared: &Arc<ProxyState>,
         tried: &mut Vec<Destination>,
     ) -> bool {
         let mut target = lock(&self.target);
@@ -465,7 +465,7 @@ struct Association {
 enum DatagramTransport {
     /// A connected UDP socket, which receives nothing from other addresses.
     Socket(UdpSocket),
-    Tunnel(tunnel::datagrams::Session),
+    Tunnel(tunnel::datagrams::TunnelUdpSession),
 }
 
 impl Association {
@@ -474,7 +474,7 @@ impl Association {
     fn open(
         client: UdpClient,
         port: &ServedPort,
-        shared: &Arc<Shared>,
+        shared: &Arc<ProxyState>,
         tried: &mut Vec<Destination>,
     ) -> Option<Self> {
         let affinity = shared.affinity(client.address.ip(), port);
@@ -484,19 +484,21 @@ impl Association {
             let refused = CancellationToken::new();
             let transport = match destination.tunnel {
                 None => connect(destination, shared).map(DatagramTransport::Socket),
-                Some(tunnel) => Ok(DatagramTransport::Tunnel(tunnel::datagrams::Session::open(
-                    &endpoint.upstream().carrier,
-                    (destination.address, tunnel.tag),
-                    endpoint.connect_timeout(&shared.limits),
-                    &refused,
-                    &shared.tunnels,
-                    shared.limits.unheard_max,
-                ))),
+                Some(tunnel) => Ok(DatagramTransport::Tunnel(
+                    tunnel::datagrams::TunnelUdpSession::open(
+                        &endpoint.upstream().datagram_stream,
+                        (destination.address, tunnel.tag),
+                        endpoint.connect_timeout(&shared.limits),
+                        &refused,
+                        &shared.tunnels,
+                        shared.limits.unheard_max,
+                    ),
+                )),
             };
             match transport {
                 Ok(transport) => {
                     port.pool.count_connection(&endpoint);
-                    if let Some(instance) = shared.meters.of_instance(endpoint.upstream()) {
+                    if let Some(instance) = shared.meters.instance_meter(endpoint.upstream()) {
                         instance.count_call();
                     }
                     return Some(Self {
@@ -506,7 +508,7 @@ impl Association {
                     });
                 }
                 Err(error) if is_shortage(&error) => return None,
-                Err(_) => reject(port, &endpoint, tried),
+                Err(_) => record_unreachable(port, &endpoint, tried),
             }
         }
     }
@@ -536,7 +538,7 @@ pub(super) fn send(
     instance: Destination,
     datagram: &[u8],
 ) -> io::Result<usize> {
-    net::residence::confirm(instance.residence, socket)?;
+    net::address_ownership::verify_ownership(instance.residence, socket)?;
     // Send directly: `try_send` fails until tokio has seen that the socket is writable.
     SockRef::from(socket).send(datagram)
 }
@@ -570,11 +572,11 @@ pub(super) fn is_refusal(error: &io::Error) -> bool {
 
 /// Returns whether this host has no descriptor or no port for a socket.
 fn is_shortage(error: &io::Error) -> bool {
-    sys::process::descriptors::is_shortage(error) || error.kind() == io::ErrorKind::AddrInUse
+    sys::process::descriptors::is_exhaustion(error) || error.kind() == io::ErrorKind::AddrInUse
 }
 
 /// Opens a socket to an instance.
-pub(super) fn connect(destination: Destination, shared: &Shared) -> io::Result<UdpSocket> {
+pub(super) fn connect(destination: Destination, shared: &ProxyState) -> io::Result<UdpSocket> {
     let instance = destination.address;
     let bind = |instance: SocketAddr| std::net::UdpSocket::bind(any_source(instance.ip()));
     let entrance = shared.namespaces.get(instance.ip());
@@ -584,7 +586,7 @@ pub(super) fn connect(destination: Destination, shared: &Shared) -> io::Result<U
                 shared.sessions.shed();
             }
         })?;
-    net::residence::confine(destination.residence, &socket, instance);
+    net::address_ownership::bind_to_bridge(destination.residence, &socket, instance);
     socket.connect(instance)?;
     socket.set_nonblocking(true)?;
     let socket = UdpSocket::from_std(socket)?;
@@ -594,24 +596,28 @@ pub(super) fn connect(destination: Destination, shared: &Shared) -> io::Result<U
 }
 
 /// Records that an endpoint cannot be reached.
-fn reject(port: &ServedPort, endpoint: &SelectedEndpoint, tried: &mut Vec<Destination>) {
+fn record_unreachable(
+    port: &ServedPort,
+    endpoint: &SelectedEndpoint,
+    tried: &mut Vec<Destination>,
+) {
     port.counts.connect_failures.fetch_add(1, Relaxed);
     port.pool.record_failure(endpoint, Instant::now());
     tried.push(endpoint.destination());
 }
 
 /// Relays the replies of one session.
-struct Replies {
+struct ReplyRelay {
     guard: ConnectionGuard,
-    session: Arc<Session>,
+    session: Arc<UdpSession>,
     /// Socket of the service. Sessions do not keep it open.
     socket: Weak<ServiceSocket>,
-    shared: Arc<Shared>,
+    shared: Arc<ProxyState>,
     /// Cancelled when the port's relay stops. The service socket may then close at any time.
     relay_stop: CancellationToken,
 }
 
-impl Replies {
+impl ReplyRelay {
     async fn relay(self) {
         let port = &self.guard.port;
         let seat = &self.session.seat;
@@ -657,15 +663,15 @@ impl Replies {
                     let has_only_lost_its_stream = error.kind() == io::ErrorKind::ConnectionAborted
                         && !association.refused.is_cancelled();
                     if !has_only_lost_its_stream {
-                        reject(port, &association.endpoint, &mut tried);
+                        record_unreachable(port, &association.endpoint, &mut tried);
                     }
                     has_reply = false;
-                    if !self.session.redirect(port, &self.shared, &mut tried) {
+                    if !self.session.fail_over(port, &self.shared, &mut tried) {
                         self.guard.meter.count_error();
                         if let Some(instance) = self
                             .shared
                             .meters
-                            .of_instance(association.endpoint.upstream())
+                            .instance_meter(association.endpoint.upstream())
                         {
                             instance.count_error();
                         }

@@ -20,11 +20,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::histogram::AtomicHistogram;
-pub use self::{histogram::Histogram, undetectable_errors::Unseen};
+pub use self::{histogram::Histogram, undetectable_errors::UndetectableErrors};
 
 /// The calls that a data plane has counted since the last reading.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Readout {
+pub struct CallSample {
     /// All calls, by service and source.
     pub calls: Vec<Calls>,
     /// The same calls by the instance at which they ended, if they reached one.
@@ -51,7 +51,7 @@ pub struct Calls {
     /// How long the requests that are overdue at the reading have waited so far.
     pub waiting: Histogram,
     /// Errors that the data plane cannot see.
-    pub unseen: Unseen,
+    pub unseen: UndetectableErrors,
 }
 
 /// Calls that ended at one instance since the last reading. The fields are those of [`Calls`].
@@ -74,7 +74,7 @@ pub struct InstanceName {
     pub id: String,
 }
 
-impl Readout {
+impl CallSample {
     /// Adds the calls of another data plane.
     pub fn add(&mut self, other: Self) {
         self.calls.extend(other.calls);
@@ -83,7 +83,7 @@ impl Readout {
 }
 
 impl InstanceName {
-    pub fn of(route: &Route, endpoint: &Endpoint) -> Self {
+    pub fn from_endpoint(route: &Route, endpoint: &Endpoint) -> Self {
         Self {
             service: route.service.clone(),
             host: endpoint.hostname.clone(),
@@ -92,29 +92,29 @@ impl InstanceName {
     }
 
     /// Returns the instance that has an address in a route.
-    pub fn at(route: &Route, address: SocketAddr) -> Option<Self> {
+    pub fn at_address(route: &Route, address: SocketAddr) -> Option<Self> {
         let endpoint = route
             .instances()
             .find(|endpoint| endpoint.address == address)?;
-        Some(Self::of(route, endpoint))
+        Some(Self::from_endpoint(route, endpoint))
     }
 
     /// Returns the instance that has received the calls to an address between two readings with these routes.
-    pub fn between(
+    pub fn between_readings(
         routes: [&Routes; 2],
         (protocol, port): PortKey,
         address: SocketAddr,
     ) -> Option<Self> {
         let [earlier, current] = routes.map(|routes| {
-            let route = routes.of_protocol(protocol).get(&port)?;
-            Self::at(route, address)
+            let route = routes.for_protocol(protocol).get(&port)?;
+            Self::at_address(route, address)
         });
-        Self::sole(earlier, current)
+        Self::if_unambiguous(earlier, current)
     }
 
     /// Returns the only instance that had an address at two readings. `None` if there were two,
     /// since a counter cannot tell their calls apart.
-    pub fn sole(earlier: Option<Self>, current: Option<Self>) -> Option<Self> {
+    pub fn if_unambiguous(earlier: Option<Self>, current: Option<Self>) -> Option<Self> {
         match (earlier, current) {
             (Some(earlier), Some(current)) if earlier != current => None,
             (earlier, current) => current.or(earlier),
@@ -156,7 +156,7 @@ pub enum Unit {
 
 /// Inputs of a reading.
 #[derive(Debug, Clone, Copy)]
-pub struct Reading<'a> {
+pub struct ReadingContext<'a> {
     /// Current routes.
     pub routes: &'a Routes,
     /// Whether any containers use the host network. Only their cgroups distinguish them from other
@@ -172,15 +172,15 @@ pub fn increase(count: u64, earlier: u64) -> u64 {
 
 /// Converter from counters that only grow to their increase between two readings.
 #[derive(Debug)]
-pub struct Increase<K>(Option<BTreeMap<K, u64>>);
+pub struct CounterDeltas<K>(Option<BTreeMap<K, u64>>);
 
-impl<K> Default for Increase<K> {
+impl<K> Default for CounterDeltas<K> {
     fn default() -> Self {
         Self(None)
     }
 }
 
-impl<K: Ord + Clone> Increase<K> {
+impl<K: Ord + Clone> CounterDeltas<K> {
     /// Returns the counters that have grown, with their increase. The first reading returns none,
     /// since its counts may be of any age.
     pub fn advance(&mut self, counters: BTreeMap<K, u64>) -> Vec<(K, u64)> {
@@ -202,7 +202,7 @@ mod tests {
 
     #[test]
     fn increase_skips_the_first_reading_and_follows_resets() {
-        let mut increase = Increase::default();
+        let mut increase = CounterDeltas::default();
         assert_eq!(increase.advance([("a", 7), ("b", 9)].into()), []);
         let next = [("a", 7), ("b", 12), ("c", 1)];
         assert_eq!(increase.advance(next.into()), [("b", 3), ("c", 1)]);

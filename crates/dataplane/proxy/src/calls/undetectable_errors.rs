@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// Bit set of the kinds of errors that a data plane cannot detect.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Unseen(u32);
+pub struct UndetectableErrors(u32);
 
 /// Phrase of each bit. It completes "Errors of this service do not include …".
 const PHRASES: [&str; 10] = [
@@ -21,7 +21,7 @@ const PHRASES: [&str; 10] = [
     "clients that give up and gRPC statuses, since Envoy does not answer at /clusters",
 ];
 
-impl Unseen {
+impl UndetectableErrors {
     /// The empty set: all errors are detected.
     pub const NONE: Self = Self(0);
     /// Errors that are not counted by older agents, which do not report this set.

@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 /// Maximum length of an interface name: `IFNAMSIZ` without the terminating NUL.
 const NAME_BYTES_MAX: usize = 15;
 
-/// One item of the [setting](super::SETTING).
+/// One item of the [setting](super::PRIVATE_CLIENTS_SETTING).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub enum NamedClient {
+pub enum AllowedClient {
     /// Clients with an address in this network.
     Network(IpNet),
     /// Clients behind the interface with this name. A trailing `*` matches any suffix.
@@ -24,9 +24,9 @@ pub enum NamedClient {
 #[error(
     "{0:?} names no clients: expected ADDRESS/BITS without bits set behind them, or the name of an interface"
 )]
-pub struct NamedClientError(String);
+pub struct AllowedClientError(String);
 
-impl NamedClient {
+impl AllowedClient {
     pub(super) fn has_address(&self, ip: IpAddr) -> bool {
         matches!(self, Self::Network(network) if network.contains(&ip))
     }
@@ -42,14 +42,14 @@ impl NamedClient {
     }
 }
 
-impl FromStr for NamedClient {
-    type Err = NamedClientError;
+impl FromStr for AllowedClient {
+    type Err = AllowedClientError;
 
-    fn from_str(text: &str) -> Result<Self, NamedClientError> {
+    fn from_str(text: &str) -> Result<Self, AllowedClientError> {
         match text.parse::<IpNet>() {
             Ok(network) if network.trunc() == network => Ok(Self::Network(network)),
             _ if is_interface_pattern(text) => Ok(Self::Interface(text.to_owned())),
-            _ => Err(NamedClientError(text.to_owned())),
+            _ => Err(AllowedClientError(text.to_owned())),
         }
     }
 }
@@ -63,7 +63,7 @@ fn is_interface_pattern(text: &str) -> bool {
     text == "*" || (has_letter && name.len() <= NAME_BYTES_MAX && name.chars().all(is_allowed))
 }
 
-impl fmt::Display for NamedClient {
+impl fmt::Display for AllowedClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Network(network) => network.fmt(f),
@@ -72,16 +72,16 @@ impl fmt::Display for NamedClient {
     }
 }
 
-impl TryFrom<String> for NamedClient {
-    type Error = NamedClientError;
+impl TryFrom<String> for AllowedClient {
+    type Error = AllowedClientError;
 
-    fn try_from(text: String) -> Result<Self, NamedClientError> {
+    fn try_from(text: String) -> Result<Self, AllowedClientError> {
         text.parse()
     }
 }
 
-impl From<NamedClient> for String {
-    fn from(client: NamedClient) -> Self {
+impl From<AllowedClient> for String {
+    fn from(client: AllowedClient) -> Self {
         client.to_string()
     }
 }
@@ -93,10 +93,13 @@ mod tests {
     #[test]
     fn items_survive_the_way_to_the_proxy_process() {
         for text in ["virbr0", "tap*", "*", "bond0.7", "10.0.0.0/8", "fd00::/8"] {
-            let client: NamedClient = text.parse().unwrap();
+            let client: AllowedClient = text.parse().unwrap();
             let json = serde_json::to_value(&client).unwrap();
             assert_eq!(json, text);
-            assert_eq!(serde_json::from_value::<NamedClient>(json).unwrap(), client);
+            assert_eq!(
+                serde_json::from_value::<AllowedClient>(json).unwrap(),
+                client
+            );
         }
     }
 
@@ -105,8 +108,8 @@ mod tests {
         let networks = ["10.0.0", "10.0.0.*", "10.0.0.1/8", "10.0.0.0/33", "fd00:"];
         let names = ["", "**", "*br", "eth 0", "sixteen-letters0"];
         for text in networks.into_iter().chain(names) {
-            let error = NamedClientError(text.to_owned());
-            assert_eq!(text.parse::<NamedClient>(), Err(error));
+            let error = AllowedClientError(text.to_owned());
+            assert_eq!(text.parse::<AllowedClient>(), Err(error));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Access control for private routes: only this host, its containers, and the [`NamedClient`]s.
+//! Access control for private routes: only this host, its containers, and the [`AllowedClient`]s.
 //!
 //! Without this check, any machine on the network could route the bind address through this host,
 //! and reach unpublished ports and tunnels without a key. The check is in the proxy because a
@@ -6,7 +6,7 @@
 //! rather than the agent, because it outlives the agent, and a new container network must work
 //! immediately.
 //!
-//! [`rules`] decides, [`route_cache`] briefly caches the kernel's responses, and a [`Gate`] holds
+//! [`rules`] decides, [`route_cache`] briefly caches the kernel's responses, and a [`PortGate`] holds
 //! the state of one port.
 //!
 //! If the kernel query fails, the client is refused.
@@ -22,31 +22,31 @@ use std::{net::IpAddr, sync::Mutex, time::Instant};
 
 use sys::{lock, log::repeated_failure::RepeatedFailure};
 
-use self::route_cache::{System, Topology};
+use self::route_cache::{HostKernel, Topology};
 pub use self::{
-    extra_clients::{NamedClient, NamedClientError},
-    port_gate::Gate,
+    extra_clients::{AllowedClient, AllowedClientError},
+    port_gate::PortGate,
     rules::{Arrival, ClientAddress},
 };
 
 /// The environment variable that lists additional allowed clients.
-pub const SETTING: &str = "SIDECAR_PRIVATE_CLIENTS";
+pub const PRIVATE_CLIENTS_SETTING: &str = "SIDECAR_PRIVATE_CLIENTS";
 
 /// Decides which clients the private routes of one proxy accept.
 #[derive(Debug)]
 pub struct ClientAcl {
-    named: Vec<NamedClient>,
-    topology: Mutex<Topology<System>>,
+    named: Vec<AllowedClient>,
+    topology: Mutex<Topology<HostKernel>>,
     /// Rate-limits the warning about failed kernel queries.
     failure: Mutex<RepeatedFailure>,
 }
 
 impl ClientAcl {
     /// Admits the `named` clients besides this host and its containers.
-    pub fn new(named: &[NamedClient]) -> Self {
+    pub fn new(named: &[AllowedClient]) -> Self {
         Self {
             named: named.to_vec(),
-            topology: Mutex::new(Topology::new(System)),
+            topology: Mutex::new(Topology::new(HostKernel)),
             failure: Mutex::default(),
         }
     }
@@ -60,7 +60,7 @@ impl ClientAcl {
         let verdict = rules::admits(client, &self.named, host, &mut topology);
         drop(topology);
         verdict.unwrap_or_else(|error| {
-            let is_first = lock(&self.failure).begins(now);
+            let is_first = lock(&self.failure).record_failure(now);
             if is_first {
                 tracing::warn!(client = %client.ip(), %error, "cannot find the interface of a client; private services refuse it");
             }

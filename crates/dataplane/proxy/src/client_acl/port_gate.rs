@@ -18,18 +18,18 @@ const CLIENTS_MAX: usize = 8;
 
 /// State of the access control at one port.
 #[derive(Debug, Default)]
-pub struct Gate {
+pub struct PortGate {
     is_private: AtomicBool,
     refused: AtomicU64,
     /// The most recently refused clients, without duplicates, the latest last.
     refused_clients: Mutex<Vec<IpAddr>>,
 }
 
-impl Gate {
+impl PortGate {
     /// Applies a route's privacy, and calls `replace_endpoints` to install its endpoints. The gate
     /// is private for as long as a private endpoint can be selected, so callers must check
     /// [`Self::is_private`] after selecting.
-    pub fn follow(&self, is_private: bool, replace_endpoints: impl FnOnce()) {
+    pub fn apply_route(&self, is_private: bool, replace_endpoints: impl FnOnce()) {
         self.is_private.fetch_or(is_private, Release);
         replace_endpoints();
         self.is_private.store(is_private, Release);
@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn gate_remembers_the_latest_clients_once_each() {
-        let gate = Gate::default();
+        let gate = PortGate::default();
         let client = |last| IpAddr::from([10, 0, 0, last]);
         assert!(gate.record_refusal(client(1)));
         for last in (1..=9).chain([5, 5]) {
@@ -80,10 +80,10 @@ mod tests {
 
     #[test]
     fn gate_is_private_while_private_endpoints_come_and_go() {
-        let gate = Gate::default();
-        gate.follow(false, || assert!(!gate.is_private()));
-        gate.follow(true, || assert!(gate.is_private()));
-        gate.follow(false, || assert!(gate.is_private()));
+        let gate = PortGate::default();
+        gate.apply_route(false, || assert!(!gate.is_private()));
+        gate.apply_route(true, || assert!(gate.is_private()));
+        gate.apply_route(false, || assert!(gate.is_private()));
         assert!(!gate.is_private());
     }
 }

@@ -13,23 +13,23 @@ use std::{
 use net::interfaces::{self, Interface, NextHop};
 
 /// Time after which the whole cache is cleared.
-pub(super) const LIFETIME: Duration = Duration::from_secs(2);
+pub(super) const CACHE_TTL: Duration = Duration::from_secs(2);
 /// Maximum number of cached next hops. Further addresses are looked up every time.
-pub(super) const WAYS_MAX: usize = 4096;
+pub(super) const NEXT_HOPS_MAX: usize = 4096;
 
 /// Source of routes and interfaces, so that tests can replace the kernel.
-pub(super) trait Kernel {
-    fn way_to(&mut self, address: SocketAddr) -> io::Result<NextHop>;
+pub(super) trait RoutingSource {
+    fn next_hop(&mut self, address: SocketAddr) -> io::Result<NextHop>;
 
     fn interfaces(&mut self) -> io::Result<Vec<Interface>>;
 }
 
 /// The kernel of this host.
 #[derive(Debug)]
-pub(super) struct System;
+pub(super) struct HostKernel;
 
-impl Kernel for System {
-    fn way_to(&mut self, address: SocketAddr) -> io::Result<NextHop> {
+impl RoutingSource for HostKernel {
+    fn next_hop(&mut self, address: SocketAddr) -> io::Result<NextHop> {
         interfaces::way_to(address)
     }
 
@@ -59,40 +59,40 @@ pub(super) struct Topology<K> {
     /// When the cache was last cleared.
     since: Option<Instant>,
     /// Next hops, keyed by address with port 0. The key includes the scope of a link-local address.
-    ways: HashMap<SocketAddr, NextHop>,
+    next_hops: HashMap<SocketAddr, NextHop>,
     /// Interfaces by index.
     interfaces: HashMap<u32, ClientInterface>,
 }
 
-impl<K: Kernel> Topology<K> {
+impl<K: RoutingSource> Topology<K> {
     pub(super) fn new(kernel: K) -> Self {
         Self {
             kernel,
             since: None,
-            ways: HashMap::new(),
+            next_hops: HashMap::new(),
             interfaces: HashMap::new(),
         }
     }
 
     /// Clears the cache if it has expired.
     pub(super) fn forget_stale(&mut self, now: Instant) {
-        let is_fresh = |since| now.saturating_duration_since(since) < LIFETIME;
+        let is_fresh = |since| now.saturating_duration_since(since) < CACHE_TTL;
         if self.since.is_some_and(is_fresh) {
             return;
         }
-        self.ways.clear();
+        self.next_hops.clear();
         self.interfaces.clear();
         self.since = Some(now);
     }
 
-    pub(super) fn way_to(&mut self, mut address: SocketAddr) -> io::Result<NextHop> {
+    pub(super) fn next_hop(&mut self, mut address: SocketAddr) -> io::Result<NextHop> {
         address.set_port(0);
-        if let Some(way) = self.ways.get(&address) {
+        if let Some(way) = self.next_hops.get(&address) {
             return Ok(*way);
         }
-        let way = self.kernel.way_to(address)?;
-        if self.ways.len() < WAYS_MAX {
-            self.ways.insert(address, way);
+        let way = self.kernel.next_hop(address)?;
+        if self.next_hops.len() < NEXT_HOPS_MAX {
+            self.next_hops.insert(address, way);
         }
         Ok(way)
     }

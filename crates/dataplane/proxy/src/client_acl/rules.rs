@@ -12,8 +12,8 @@ use std::{
 use net::interfaces::{LOOPBACK, NextHop};
 
 use super::{
-    NamedClient,
-    route_cache::{Kernel, Topology},
+    AllowedClient,
+    route_cache::{RoutingSource, Topology},
 };
 
 /// Source address of a connection or datagram, with the evidence for it.
@@ -42,7 +42,7 @@ impl ClientAddress {
 
     /// Returns whether the client is a process on this host, as far as that can be told without a
     /// system call. Most clients of the address `bind` are.
-    pub fn is_plainly_own(self, bind: IpAddr) -> bool {
+    pub fn is_obviously_local(self, bind: IpAddr) -> bool {
         let ip = self.ip();
         let is_own = ip == bind || ip.is_loopback();
         is_own && (self.arrival).is_none_or(|arrival| arrival.interface == LOOPBACK)
@@ -55,9 +55,9 @@ impl ClientAddress {
 /// When a kernel query fails.
 pub(super) fn admits(
     client: ClientAddress,
-    named: &[NamedClient],
+    named: &[AllowedClient],
     host: Option<IpAddr>,
-    topology: &mut Topology<impl Kernel>,
+    topology: &mut Topology<impl RoutingSource>,
 ) -> io::Result<bool> {
     let mut rules = Rules {
         client,
@@ -73,22 +73,24 @@ pub(super) fn admits(
 
 struct Rules<'a, K> {
     client: ClientAddress,
-    named: &'a [NamedClient],
+    named: &'a [AllowedClient],
     host: Option<IpAddr>,
     topology: &'a mut Topology<K>,
 }
 
-impl<K: Kernel> Rules<'_, K> {
+impl<K: RoutingSource> Rules<'_, K> {
     fn admits_address(&mut self) -> io::Result<bool> {
-        if self.is_in_named_network() {
+        if self.is_in_allowed_network() {
             return Ok(true);
         }
-        match self.way()? {
+        match self.next_hop()? {
             NextHop::Own => Ok(true),
-            NextHop::Direct(index) => Ok(self.leads_to_containers(index)? || self.is_named(index)?),
+            NextHop::Direct(index) => {
+                Ok(self.leads_to_containers(index)? || self.is_allowed_interface(index)?)
+            }
             // Clients behind a router are other machines, even if the router is a container, such
             // as a VPN server.
-            NextHop::Routed(index) => self.is_named(index),
+            NextHop::Routed(index) => self.is_allowed_interface(index),
             NextHop::Unknown => Ok(false),
         }
     }
@@ -97,7 +99,7 @@ impl<K: Kernel> Rules<'_, K> {
     /// kernel queries.
     fn admits_datagram(&mut self, arrival: Arrival) -> io::Result<bool> {
         let index = arrival.interface;
-        if index == LOOPBACK || self.is_named(index)? {
+        if index == LOOPBACK || self.is_allowed_interface(index)? {
             return Ok(true);
         }
         // The return path may use another interface: Cilium receives on the pod's interface, and
@@ -105,7 +107,7 @@ impl<K: Kernel> Rules<'_, K> {
         if self.leads_to_containers(index)? {
             return self.admits_address();
         }
-        if self.is_in_named_network() && self.way()?.interface() == Some(index) {
+        if self.is_in_allowed_network() && self.next_hop()?.interface() == Some(index) {
             return Ok(true);
         }
         // A datagram of this host to itself is reported at the interface that has its destination.
@@ -113,19 +115,19 @@ impl<K: Kernel> Rules<'_, K> {
         let interface = self.topology.interface(index, self.host)?;
         let has_destination =
             interface.is_some_and(|interface| interface.addresses.contains(&destination));
-        Ok(has_destination && self.way()? == NextHop::Own)
+        Ok(has_destination && self.next_hop()? == NextHop::Own)
     }
 
-    fn way(&mut self) -> io::Result<NextHop> {
-        self.topology.way_to(self.client.address)
+    fn next_hop(&mut self) -> io::Result<NextHop> {
+        self.topology.next_hop(self.client.address)
     }
 
-    fn is_in_named_network(&self) -> bool {
+    fn is_in_allowed_network(&self) -> bool {
         let ip = self.client.ip();
         self.named.iter().any(|named| named.has_address(ip))
     }
 
-    fn is_named(&mut self, index: u32) -> io::Result<bool> {
+    fn is_allowed_interface(&mut self, index: u32) -> io::Result<bool> {
         let Some(interface) = self.topology.interface(index, self.host)? else {
             return Ok(false);
         };

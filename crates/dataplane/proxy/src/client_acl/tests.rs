@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use net::interfaces::{Interface, LOOPBACK, NextHop};
 
 use super::{
-    route_cache::{Kernel, LIFETIME, WAYS_MAX},
+    route_cache::{CACHE_TTL, NEXT_HOPS_MAX, RoutingSource},
     *,
 };
 
@@ -19,7 +19,7 @@ const POD: u32 = 7;
 const PODS: u32 = 8;
 
 #[derive(Debug)]
-struct MadeUp {
+struct FakeKernel {
     interfaces: Vec<Interface>,
     /// The first matching route applies.
     routes: Vec<(&'static str, NextHop)>,
@@ -27,7 +27,7 @@ struct MadeUp {
     questions: usize,
 }
 
-impl MadeUp {
+impl FakeKernel {
     fn ask(&mut self) -> io::Result<()> {
         self.questions += 1;
         match self.is_broken {
@@ -37,8 +37,8 @@ impl MadeUp {
     }
 }
 
-impl Kernel for MadeUp {
-    fn way_to(&mut self, address: SocketAddr) -> io::Result<NextHop> {
+impl RoutingSource for FakeKernel {
+    fn next_hop(&mut self, address: SocketAddr) -> io::Result<NextHop> {
         self.ask()?;
         let ip = address.ip().to_canonical();
         let fits = |network: &str| network.parse::<IpNet>().unwrap().contains(&ip);
@@ -66,12 +66,12 @@ fn interface(index: u32, name: &str, kind: &str, master: Option<u32>) -> Interfa
     }
 }
 
-fn topology() -> Topology<MadeUp> {
+fn topology() -> Topology<FakeKernel> {
     let card = Interface {
         addresses: vec![ip(HOST)],
         ..interface(LAN, "eth0", "", None)
     };
-    Topology::new(MadeUp {
+    Topology::new(FakeKernel {
         interfaces: vec![
             card,
             interface(DOCKER, "docker0", "bridge", None),
@@ -115,7 +115,11 @@ fn datagram(source: &str, interface: u32, destination: &str) -> ClientAddress {
     }
 }
 
-fn admits(client: ClientAddress, named: &str, topology: &mut Topology<MadeUp>) -> io::Result<bool> {
+fn admits(
+    client: ClientAddress,
+    named: &str,
+    topology: &mut Topology<FakeKernel>,
+) -> io::Result<bool> {
     let named = named.split_whitespace().map(|item| item.parse().unwrap());
     rules::admits(client, &Vec::from_iter(named), Some(ip(HOST)), topology)
 }
@@ -182,7 +186,7 @@ fn bind_address_and_loopback_need_no_question() {
         (datagram(BIND, LOOPBACK, BIND), true),
         (datagram(BIND, LAN, BIND), false),
     ] {
-        assert_eq!(client.is_plainly_own(ip(BIND)), expected, "{client:?}");
+        assert_eq!(client.is_obviously_local(ip(BIND)), expected, "{client:?}");
     }
 }
 
@@ -200,10 +204,10 @@ fn answers_are_kept_for_a_moment_and_failures_are_not() {
     let card = interface(20, "eth1", "", Some(DOCKER));
     topology.kernel.interfaces.push(card);
     container.address.set_port(40_001);
-    topology.forget_stale(start + LIFETIME / 2);
+    topology.forget_stale(start + CACHE_TTL / 2);
     assert!(admits(container, "", &mut topology).unwrap());
     assert_eq!(topology.kernel.questions, questions);
-    topology.forget_stale(start + LIFETIME);
+    topology.forget_stale(start + CACHE_TTL);
     assert!(!admits(container, "", &mut topology).unwrap());
 }
 
@@ -230,9 +234,9 @@ fn first_port_of_a_bridge_decides_at_once() {
 fn number_of_kept_ways_is_bounded() {
     let mut topology = topology();
     for _ in 0..2 {
-        for number in (0x0b00_0000_u32..).take(WAYS_MAX + 10) {
-            topology.way_to((number.to_be_bytes(), 1).into()).unwrap();
+        for number in (0x0b00_0000_u32..).take(NEXT_HOPS_MAX + 10) {
+            topology.next_hop((number.to_be_bytes(), 1).into()).unwrap();
         }
     }
-    assert_eq!(topology.kernel.questions, WAYS_MAX + 2 * 10);
+    assert_eq!(topology.kernel.questions, NEXT_HOPS_MAX + 2 * 10);
 }

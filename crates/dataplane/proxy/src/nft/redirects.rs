@@ -25,19 +25,20 @@ use tokio::sync::watch;
 use tracing::debug;
 
 use super::{
-    steering_guard::{self, Guard},
+    steering_guard::{self, SteeringGuard},
     table_names::{owner_comment, table_name},
 };
 use net::linux::nft::{
     batch::Batch,
     chains,
-    changes::Changes,
+    changes::ChangeSubscription,
     conntrack::{self, TCP, UDP},
     expressions::{ACK, NETWORK_HEADER, TCP_FLAGS, TRANSPORT_HEADER},
-    kept_table::KeptTable,
+    managed_table::ManagedTable,
     socket::{Nft, NftError},
     table::{
-        self, Elements, PROTOCOL_AND_PORT, Ruleset, location, protocol_and_port, read_location,
+        self, Elements, PROTOCOL_AND_PORT, Ruleset, decode_socket_address, encode_socket_address,
+        protocol_and_port,
     },
 };
 
@@ -50,40 +51,40 @@ const LEGACY_TABLES: [&str; 2] = ["/proc/net/ip_tables_names", "/proc/net/ip6_ta
 const UNTRACKED: &str = "connection tracking ignores the loopback interface, or its table is full";
 
 /// For each ServicePort, the port number of its socket.
-type Targets = BTreeMap<PortKey, u16>;
+type RedirectTargets = BTreeMap<PortKey, u16>;
 
-/// The table of one proxy, and its [`Guard`].
+/// The table of one proxy, and its [`SteeringGuard`].
 #[derive(Debug)]
 pub(crate) struct Redirects {
     bind: IpAddr,
     name: String,
-    table: KeptTable,
-    guard: Guard,
-    targets: Arc<Targets>,
+    table: ManagedTable,
+    guard: SteeringGuard,
+    targets: Arc<RedirectTargets>,
     /// Whether the nftables table has to exist.
     is_wanted: bool,
     /// Last redirection of each UDP port, beginning with those of a predecessor.
-    last_udp: Targets,
+    last_udp: RedirectTargets,
     fault: Option<String>,
     /// Subscription to nftables changes. Present once there have been ports, if the process has the
     /// privilege.
-    changes: Option<Changes>,
+    changes: Option<ChangeSubscription>,
     /// Input of [`sweep_flows`], once there has been a UDP port.
-    sweeps_tx: Option<watch::Sender<Arc<Targets>>>,
+    sweeps_tx: Option<watch::Sender<Arc<RedirectTargets>>>,
 }
 
 impl Redirects {
     /// Creates the redirects without any ports. A previous proxy's table stays unchanged until the
     /// first ports are set.
     pub(crate) fn new(bind: IpAddr, gossip_port: u16) -> Self {
-        let name = name(gossip_port);
+        let name = redirect_table_name(gossip_port);
         let inherited = read_targets(&name).unwrap_or_default();
         let table = name.clone();
         Self {
             bind,
             name,
-            table: KeptTable::new(Ruleset { table, bind }, MAP, fill),
-            guard: Guard::new(bind, gossip_port),
+            table: ManagedTable::new(Ruleset { table, bind }, MAP, add_rules),
+            guard: SteeringGuard::new(bind, gossip_port),
             targets: Arc::default(),
             is_wanted: false,
             last_udp: udp_redirections(&inherited).collect(),
@@ -99,13 +100,18 @@ impl Redirects {
     }
 
     /// Redirects exactly these ports to their targets. Unless the table `is_required`, it is
-    /// created only if other programs use NAT too. The [`Guard`] gets the `steered` ports.
-    pub(crate) fn set(&mut self, targets: Targets, steered: BTreeSet<u16>, is_required: bool) {
-        let has_udp_changed = !udp(&targets).eq(udp(&self.targets));
+    /// created only if other programs use NAT too. The [`SteeringGuard`] gets the `steered` ports.
+    pub(crate) fn set(
+        &mut self,
+        targets: RedirectTargets,
+        steered: BTreeSet<u16>,
+        is_required: bool,
+    ) {
+        let has_udp_changed = !udp_targets(&targets).eq(udp_targets(&self.targets));
         self.last_udp.extend(udp_redirections(&targets));
         self.targets = Arc::new(targets);
-        if self.changes.is_none() && self.listed().next().is_some() {
-            self.changes = Changes::subscribe().ok();
+        if self.changes.is_none() && self.table_targets().next().is_some() {
+            self.changes = ChangeSubscription::subscribe().ok();
         }
         if self.is_wanted || is_required || self.is_needed_now() {
             self.write_table();
@@ -153,7 +159,7 @@ impl Redirects {
         let is_translating = targets.any(|((_, port), target)| port != target);
         self.fault = match rebuilt {
             Err(error) => Some(error.to_string()),
-            Ok(_) if is_translating && conntrack::ignores_loopback(self.bind) => {
+            Ok(_) if is_translating && conntrack::is_loopback_untracked(self.bind) => {
                 Some(UNTRACKED.to_owned())
             }
             Ok(_) => None,
@@ -171,7 +177,7 @@ impl Redirects {
         self.sweeps_tx = None;
         self.changes = None;
         self.guard.remove();
-        if let Err(error) = self.table.replace_own(Some(Elements::new())) {
+        if let Err(error) = self.table.update_if_owned(Some(Elements::new())) {
             debug!(%error, "cannot end the redirections of ports");
         }
         let targets = std::mem::take(&mut self.targets);
@@ -184,7 +190,7 @@ impl Redirects {
     /// Removes the table, unless a successor has replaced it.
     pub(crate) async fn remove(&mut self) {
         self.release().await;
-        if let Err(error) = self.table.replace_own(None) {
+        if let Err(error) = self.table.update_if_owned(None) {
             debug!(%error, "cannot remove the table of redirections");
         }
     }
@@ -201,13 +207,13 @@ impl Redirects {
             fs::read_to_string(path).is_ok_and(|names| names.lines().any(|name| name == "nat"))
         };
         let is_foreign = |table: &String| !table.starts_with("sidecar_");
-        self.listed().next().is_some()
+        self.table_targets().next().is_some()
             && (tables.iter().any(is_foreign) || LEGACY_TABLES.into_iter().any(has_legacy_table))
     }
 
     /// Returns the targets that belong in the table. A UDP socket that is bound to its own port is
     /// omitted: it keeps containers from publishing that port, and so needs no protection.
-    fn listed(&self) -> impl Iterator<Item = (&PortKey, &u16)> {
+    fn table_targets(&self) -> impl Iterator<Item = (&PortKey, &u16)> {
         self.targets
             .iter()
             .filter(|(port, target)| **port != (Protocol::Udp, **target))
@@ -215,20 +221,23 @@ impl Redirects {
 
     fn elements(&self) -> Elements {
         let mut elements = Elements::new();
-        for (&(protocol, port), &target) in self.listed() {
+        for (&(protocol, port), &target) in self.table_targets() {
             let protocol = match protocol {
                 Protocol::Tcp => TCP,
                 Protocol::Udp => UDP,
             };
             let key = protocol_and_port(protocol, port);
-            elements.insert(key, location(SocketAddr::new(self.bind, target)));
+            elements.insert(
+                key,
+                encode_socket_address(SocketAddr::new(self.bind, target)),
+            );
         }
         elements
     }
 
     /// Requests the deletion of UDP conntrack entries that do not lead to the targets.
     fn sweep(&mut self) {
-        if self.sweeps_tx.is_none() && udp(&self.targets).next().is_some() {
+        if self.sweeps_tx.is_none() && udp_targets(&self.targets).next().is_some() {
             let (sweeps_tx, sweeps_rx) = watch::channel(Arc::default());
             sys::task::spawn(sweep_flows(self.bind, sweeps_rx));
             self.sweeps_tx = Some(sweeps_tx);
@@ -246,7 +255,7 @@ pub fn can_redirect(bind: IpAddr, gossip_port: u16) -> bool {
         return false;
     }
     let table = format!("{}_test", table_name(gossip_port));
-    let mut table = KeptTable::new(Ruleset { table, bind }, MAP, fill);
+    let mut table = ManagedTable::new(Ruleset { table, bind }, MAP, add_rules);
     let tried = table
         .update(Some(Elements::new()))
         .and_then(|()| table.update(None));
@@ -259,8 +268,8 @@ pub fn can_redirect(bind: IpAddr, gossip_port: u16) -> bool {
 /// has restored from a file.
 pub fn remove_abandoned(gossip_port: u16) {
     for (name, chain_type) in [
-        (name(gossip_port), "nat"),
-        (steering_guard::name(gossip_port), "filter"),
+        (redirect_table_name(gossip_port), "nat"),
+        (steering_guard::guard_table_name(gossip_port), "filter"),
     ] {
         if tables_with_chain(chain_type).contains(&name)
             && let Err(error) = table::remove_table(&name)
@@ -270,23 +279,23 @@ pub fn remove_abandoned(gossip_port: u16) {
     }
 }
 
-fn name(gossip_port: u16) -> String {
+fn redirect_table_name(gossip_port: u16) -> String {
     format!("{}_ports", table_name(gossip_port))
 }
 
-fn udp(targets: &Targets) -> impl Iterator<Item = (PortKey, u16)> {
+fn udp_targets(targets: &RedirectTargets) -> impl Iterator<Item = (PortKey, u16)> {
     let targets = targets.iter().map(|(port, target)| (*port, *target));
     targets.filter(|((protocol, _), _)| *protocol == Protocol::Udp)
 }
 
 /// Returns the UDP ports whose socket is bound to a different port number.
-fn udp_redirections(targets: &Targets) -> impl Iterator<Item = (PortKey, u16)> {
-    udp(targets).filter(|((_, port), target)| ![0, *port].contains(target))
+fn udp_redirections(targets: &RedirectTargets) -> impl Iterator<Item = (PortKey, u16)> {
+    udp_targets(targets).filter(|((_, port), target)| ![0, *port].contains(target))
 }
 
 /// Deletes stale conntrack entries whenever the targets change. Runs one sweep at a time, for the
 /// newest targets, since a sweep reads all connections of the host.
-async fn sweep_flows(bind: IpAddr, mut targets_rx: watch::Receiver<Arc<Targets>>) {
+async fn sweep_flows(bind: IpAddr, mut targets_rx: watch::Receiver<Arc<RedirectTargets>>) {
     while targets_rx.changed().await.is_ok() {
         let targets = targets_rx.borrow_and_update().clone();
         drop(sys::task::spawn_blocking(move || forget_stale_flows(bind, &targets)).await);
@@ -296,8 +305,8 @@ async fn sweep_flows(bind: IpAddr, mut targets_rx: watch::Receiver<Arc<Targets>>
 /// Deletes the conntrack entries of UDP senders whose datagrams do not go to the target of their
 /// port. The kernel consults the table only for the first datagram, and a steady sender would keep
 /// its entry forever.
-fn forget_stale_flows(bind: IpAddr, targets: &Targets) {
-    let is_stale = |flow: &conntrack::Connection| {
+fn forget_stale_flows(bind: IpAddr, targets: &RedirectTargets) {
+    let is_stale = |flow: &conntrack::ConntrackEntry| {
         let (requested, reached) = (flow.original.1, flow.translated.1);
         if flow.protocol != UDP || requested.ip() != bind {
             return false;
@@ -308,8 +317,8 @@ fn forget_stale_flows(bind: IpAddr, targets: &Targets) {
             None => reached.ip() == bind && reached != requested,
         }
     };
-    match conntrack::Connection::list(is_stale) {
-        Ok(flows) => flows.iter().for_each(conntrack::Connection::delete),
+    match conntrack::ConntrackEntry::list(is_stale) {
+        Ok(flows) => flows.iter().for_each(conntrack::ConntrackEntry::delete),
         Err(error) => debug!(%error, "cannot read the connection tracking table"),
     }
 }
@@ -326,7 +335,7 @@ fn tables_with_chain(chain_type: &str) -> Vec<String> {
 }
 
 /// Reads the map of a table. Fails if there is none.
-fn read_targets(table: &str) -> Result<Targets, NftError> {
+fn read_targets(table: &str) -> Result<RedirectTargets, NftError> {
     let elements = table::elements(&mut Nft::open()?, table, MAP)?;
     let targets = elements.iter().filter_map(|(key, value)| {
         let &[protocol, _, _, _, high, low, ..] = key.as_slice() else {
@@ -339,30 +348,35 @@ fn read_targets(table: &str) -> Result<Targets, NftError> {
         };
         Some((
             (protocol, u16::from_be_bytes([high, low])),
-            read_location(value)?.port(),
+            decode_socket_address(value)?.port(),
         ))
     });
     Ok(targets.collect())
 }
 
-fn fill(ruleset: &Ruleset, batch: &mut Batch) {
+fn add_rules(ruleset: &Ruleset, batch: &mut Batch) {
     let comment = owner_comment();
-    ruleset.add_set(batch, MAP, PROTOCOL_AND_PORT, Some(ruleset.location_type()));
+    ruleset.add_set(
+        batch,
+        MAP,
+        PROTOCOL_AND_PORT,
+        Some(ruleset.socket_address_type()),
+    );
     let (offset, length) = ruleset.destination_field();
     for (chain, hook) in CHAINS {
         ruleset.add_chain(batch, chain, "nat", hook, PRIORITY);
         ruleset.add_rule(batch, chain, &comment, &|rule| {
             ruleset.match_bind_address(TCP, rule);
-            rule.payload(TRANSPORT_HEADER, TCP_FLAGS, 1).has(ACK);
+            rule.payload(TRANSPORT_HEADER, TCP_FLAGS, 1).has_bits(ACK);
             rule.payload(NETWORK_HEADER, offset, length)
-                .destination(ruleset.family(), None);
+                .dnat(ruleset.family(), None);
         });
         for protocol in [TCP, UDP] {
             ruleset.add_rule(batch, chain, &comment, &|rule| {
                 ruleset.match_bind_address(protocol, rule);
                 rule.protocol_and_port()
-                    .value_of(MAP)
-                    .destination(ruleset.family(), Some(ruleset.behind_address()));
+                    .map_lookup(MAP)
+                    .dnat(ruleset.family(), Some(ruleset.register_after_address()));
             });
         }
     }

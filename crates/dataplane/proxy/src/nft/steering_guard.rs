@@ -24,7 +24,7 @@ use net::linux::nft::{
     chains::{LOCAL_IN, PRE_ROUTING},
     conntrack::TCP,
     expressions::{Expressions, NETWORK_HEADER, SYN, TCP_FLAGS, TRANSPORT_HEADER},
-    kept_table::KeptTable,
+    managed_table::ManagedTable,
     table::{Elements, PROTOCOL_AND_PORT, Ruleset, protocol_and_port},
 };
 use net::linux::sock_diag::listening_sockets;
@@ -33,13 +33,13 @@ const SET: &str = "steered";
 const PREROUTING: &str = "prerouting";
 const INPUT: &str = "input";
 /// Minimum time between two searches for the listeners of other programs.
-const SEARCH_PAUSE: Duration = Duration::from_millis(500);
+const SCAN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The nftables table that guards the steered ports of one proxy.
 #[derive(Debug)]
-pub(super) struct Guard {
+pub(super) struct SteeringGuard {
     /// `None` if the kernel has rejected the table. Steering works without it.
-    table: Option<KeptTable>,
+    table: Option<ManagedTable>,
     steered: BTreeSet<u16>,
     /// Steered ports on which another process has listened. They stay guarded, since that process
     /// may just be restarting.
@@ -47,11 +47,11 @@ pub(super) struct Guard {
     next_search: Instant,
 }
 
-impl Guard {
+impl SteeringGuard {
     pub(super) fn new(bind: IpAddr, gossip_port: u16) -> Self {
-        let table = name(gossip_port);
+        let table = guard_table_name(gossip_port);
         Self {
-            table: Some(KeptTable::new(Ruleset { table, bind }, SET, fill)),
+            table: Some(ManagedTable::new(Ruleset { table, bind }, SET, add_rules)),
             steered: BTreeSet::new(),
             contested: BTreeSet::new(),
             next_search: Instant::now(),
@@ -67,7 +67,7 @@ impl Guard {
 
     /// Guards the ports that have become contested, and repairs the table after changes by other programs.
     pub(super) fn check(&mut self) {
-        self.search();
+        self.find_contested();
         let Some(table) = &mut self.table else {
             return;
         };
@@ -81,11 +81,11 @@ impl Guard {
         }
     }
 
-    fn search(&mut self) {
+    fn find_contested(&mut self) {
         if self.steered.is_empty() || Instant::now() < self.next_search {
             return;
         }
-        self.next_search = Instant::now() + SEARCH_PAUSE;
+        self.next_search = Instant::now() + SCAN_INTERVAL;
         let listeners = listening_sockets(Protocol::Tcp).unwrap_or_default();
         for address in listeners.keys() {
             if address.ip().is_unspecified() && self.steered.contains(&address.port()) {
@@ -97,24 +97,24 @@ impl Guard {
     /// Removes the table, unless a successor has replaced it.
     pub(super) fn remove(&mut self) {
         if let Some(mut table) = self.table.take()
-            && let Err(error) = table.replace_own(None)
+            && let Err(error) = table.update_if_owned(None)
         {
             debug!(%error, "cannot remove the guard of the steered ports");
         }
     }
 }
 
-pub(super) fn name(gossip_port: u16) -> String {
+pub(super) fn guard_table_name(gossip_port: u16) -> String {
     format!("{}_guard", table_name(gossip_port))
 }
 
-fn fill(ruleset: &Ruleset, batch: &mut Batch) {
+fn add_rules(ruleset: &Ruleset, batch: &mut Batch) {
     ruleset.add_set(batch, SET, PROTOCOL_AND_PORT, None);
     let comment = owner_comment();
     let match_new_connection = |rule: &mut Expressions<'_, '_>| {
         ruleset.match_bind_address(TCP, rule);
-        rule.payload(TRANSPORT_HEADER, TCP_FLAGS, 1).has(SYN);
-        rule.protocol_and_port().is_in(SET);
+        rule.payload(TRANSPORT_HEADER, TCP_FLAGS, 1).has_bits(SYN);
+        rule.protocol_and_port().is_in_set(SET);
     };
     // A client may reuse the source port of an earlier one. The input rule below would then find
     // that connection's socket in TIME_WAIT and let the SYN pass, and TCP would hand it to the
@@ -131,6 +131,6 @@ fn fill(ruleset: &Ruleset, batch: &mut Batch) {
         match_new_connection(rule);
         // This socket lookup also consults the steering program, so it finds a wildcard socket only
         // while no proxy steers.
-        rule.is_for_wildcard_socket().reset();
+        rule.is_for_wildcard_socket().reject_with_reset();
     });
 }

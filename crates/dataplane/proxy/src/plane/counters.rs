@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use routes::Routes;
 
 use crate::{
-    calls::{Reading, Readout},
+    calls::{CallSample, ReadingContext},
     traffic::Traffic,
 };
 
@@ -14,11 +14,18 @@ use crate::{
 pub trait Counters: Debug + Send + Sync {
     /// Adds the data plane's per-endpoint counters to the traffic, within 2 s. Not needed for
     /// counters that its status already contains.
-    fn count<'a>(&'a self, _routes: &'a Routes, _traffic: &'a mut Traffic) -> BoxFuture<'a, ()> {
+    fn add_traffic<'a>(
+        &'a self,
+        _routes: &'a Routes,
+        _traffic: &'a mut Traffic,
+    ) -> BoxFuture<'a, ()> {
         Box::pin(async {})
     }
 
     /// Returns the calls since the last reading, or an error message, within 2 s. There must be
     /// only one reader.
-    fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Readout, String>>;
+    fn take_calls<'a>(
+        &'a self,
+        reading: ReadingContext<'a>,
+    ) -> BoxFuture<'a, Result<CallSample, String>>;
 }

@@ -26,8 +26,8 @@ use tokio_util::sync::CancellationToken;
 pub use self::{
     counters::Counters,
     predecessor::Predecessor,
-    report::{Report, Reports, Served},
-    status::Detail,
+    report::{Report, Reports, ServedRoutes},
+    status::PlaneDetail,
 };
 
 /// Time at which a data plane needs a check, if it cannot wait for the regular one. An earlier check
@@ -100,7 +100,7 @@ pub struct Planes {
     /// Newest report of each data plane.
     pub reports: Reports,
     /// Cancelled when the data planes of earlier agents have released the ports. No view is applied before.
-    pub vacated: CancellationToken,
+    pub ports_released: CancellationToken,
     /// Cancelled before `shutdown` when this host leaves the cluster.
     pub leaving: CancellationToken,
     /// Ends the loops.
@@ -118,7 +118,7 @@ impl Planes {
         Self {
             views_rx,
             reports: Reports::default(),
-            vacated,
+            ports_released: vacated,
             leaving: CancellationToken::new(),
             shutdown,
             reports_problems: true,
@@ -141,7 +141,7 @@ impl Planes {
         self.views_rx.mark_changed();
         loop {
             let next_view = async {
-                self.vacated.cancelled().await;
+                self.ports_released.cancelled().await;
                 // Without a sender the last view stays in force, and the other branches go on.
                 self.views_rx.changed().await.ok()?;
                 Some(self.views_rx.borrow_and_update().clone())
@@ -170,7 +170,7 @@ impl Planes {
                 let requested = plane.check().await;
                 let has_failed = self.publish(&plane, &mut reporter);
                 due = if has_failed {
-                    schedule.retries.delay()
+                    schedule.retries.next_deadline()
                 } else {
                     schedule.retries.reset();
                     Instant::now() + schedule.interval
@@ -188,15 +188,9 @@ impl Planes {
     /// Publishes the report and its problems. Returns whether a step has failed.
     fn publish<P: Plane>(&self, plane: &P, reporter: &mut Reporter) -> bool {
         let report = plane.report();
-        let has_failed = report.trouble.is_some();
+        let has_failed = report.error.is_some();
         if self.reports_problems {
-            reporter.set(
-                report
-                    .trouble
-                    .iter()
-                    .cloned()
-                    .chain(report.detail.problems()),
-            );
+            reporter.set(report.error.iter().cloned().chain(report.detail.problems()));
         }
         // Register every time, since the counters may have been replaced, as after the restart of a
         // worker.

@@ -17,7 +17,7 @@ pub enum Predecessor {
 
 impl Predecessor {
     /// Returns the interception mode in which the earlier proxy serves a port, if it still has to.
-    pub fn lent(&self, port: u16) -> Option<Intake> {
+    pub fn retained_port(&self, port: u16) -> Option<Intake> {
         match self {
             Self::Absent => None,
             Self::Running(ports) => ports.get(&port).copied(),

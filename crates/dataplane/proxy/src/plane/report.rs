@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use super::{
     Counters,
     status::{
-        Detail,
+        PlaneDetail,
         builtin::{ListenState, PlaneStatus},
         envoy::EnvoyStatus,
         haproxy::HaproxyStatus,
@@ -22,7 +22,7 @@ use super::{
     },
 };
 use crate::{
-    calls::{Reading, Readout},
+    calls::{CallSample, ReadingContext},
     lock,
     traffic::Traffic,
 };
@@ -31,19 +31,19 @@ use crate::{
 #[derive(Debug, Clone)]
 pub struct Report {
     /// Routes in force; `None` if no client of this host depends on this data plane.
-    pub served: Option<Served>,
+    pub served: Option<ServedRoutes>,
     /// Problem of the last step, which the loop retries.
-    pub trouble: Option<Problem>,
+    pub error: Option<Problem>,
     /// Status that only this kind of data plane has.
-    pub detail: Detail,
+    pub detail: PlaneDetail,
 }
 
 impl PlaneStatus {
     /// Returns the report of a proxy with this status. It serves no routes while it opens ports.
     pub fn report(self: &Arc<Self>) -> Report {
-        let mut served = Served {
+        let mut served = ServedRoutes {
             routes: self.routes,
-            ..Served::default()
+            ..ServedRoutes::default()
         };
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             for (number, port) in self.of_protocol(protocol) {
@@ -56,18 +56,18 @@ impl PlaneStatus {
         }
         Report {
             served: Some(served),
-            trouble: None,
-            detail: Detail::Builtin(self.clone()),
+            error: None,
+            detail: PlaneDetail::Builtin(self.clone()),
         }
     }
 }
 
 impl Report {
     /// Creates a report without routes and without a problem.
-    pub fn of(detail: Detail) -> Self {
+    pub fn from_detail(detail: PlaneDetail) -> Self {
         Self {
             served: None,
-            trouble: None,
+            error: None,
             detail,
         }
     }
@@ -80,7 +80,7 @@ impl Report {
 
 /// Routes that a data plane serves, for readiness and for confirmations to other hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Served {
+pub struct ServedRoutes {
     /// Number of the newest routes that are in force; 0 while there are none.
     pub routes: u64,
     /// ServicePorts of these routes that are not served, such as those at which another program listens.
@@ -103,8 +103,7 @@ impl Reports {
     /// Replaces the report of a data plane.
     pub fn publish(&self, name: &'static str, report: Report) {
         self.reports_tx.send_if_modified(|reports| {
-            let is_same =
-                |old: &Report| old.served == report.served && old.trouble == report.trouble;
+            let is_same = |old: &Report| old.served == report.served && old.error == report.error;
             let is_same = reports.get(name).is_some_and(is_same);
             reports.insert(name, report);
             !is_same
@@ -154,7 +153,7 @@ impl Reports {
             .borrow()
             .values()
             .find_map(|report| match &report.detail {
-                Detail::Builtin(status) => Some(status.clone()),
+                PlaneDetail::Builtin(status) => Some(status.clone()),
                 _ => None,
             })
     }
@@ -165,7 +164,7 @@ impl Reports {
             .borrow()
             .values()
             .find_map(|report| match &report.detail {
-                Detail::Kernel(status) => Some(status.clone()),
+                PlaneDetail::Kernel(status) => Some(status.clone()),
                 _ => None,
             })
     }
@@ -176,7 +175,7 @@ impl Reports {
             .borrow()
             .values()
             .find_map(|report| match &report.detail {
-                Detail::Haproxy(status) => Some(status.clone()),
+                PlaneDetail::Haproxy(status) => Some(status.clone()),
                 _ => None,
             })
     }
@@ -187,16 +186,16 @@ impl Reports {
             .borrow()
             .values()
             .find_map(|report| match &report.detail {
-                Detail::Envoy(status) => Some(status.clone()),
+                PlaneDetail::Envoy(status) => Some(status.clone()),
                 _ => None,
             })
     }
 
     /// Returns the routes that all data planes serve. Without a data plane, all routes count as served.
-    pub fn served(&self) -> Served {
-        let mut all = Served {
+    pub fn served(&self) -> ServedRoutes {
+        let mut all = ServedRoutes {
             routes: u64::MAX,
-            ..Served::default()
+            ..ServedRoutes::default()
         };
         for served in self.all().into_values().filter_map(|report| report.served) {
             all.routes = all.routes.min(served.routes);
@@ -208,8 +207,8 @@ impl Reports {
     }
 
     /// Returns the calls of all data planes since the last reading, and the reason if one of them cannot be read.
-    pub async fn take_calls(&self, reading: Reading<'_>) -> (Readout, Option<String>) {
-        let (counters, mut calls, mut trouble) = (self.counters(), Readout::default(), None);
+    pub async fn take_calls(&self, reading: ReadingContext<'_>) -> (CallSample, Option<String>) {
+        let (counters, mut calls, mut trouble) = (self.counters(), CallSample::default(), None);
         let readings = counters.iter().map(|counters| counters.take_calls(reading));
         for outcome in join_all(readings).await {
             match outcome {
@@ -224,7 +223,7 @@ impl Reports {
     pub async fn traffic(&self, routes: &Routes) -> Traffic {
         let mut traffic = Traffic::default();
         for counters in self.counters() {
-            counters.count(routes, &mut traffic).await;
+            counters.add_traffic(routes, &mut traffic).await;
         }
         for report in self.all().into_values() {
             report.detail.add_to(&mut traffic);

@@ -9,12 +9,12 @@ use super::*;
 
 fn report(routes: Option<u64>) -> Report {
     Report {
-        served: routes.map(|routes| Served {
+        served: routes.map(|routes| ServedRoutes {
             routes,
-            ..Served::default()
+            ..ServedRoutes::default()
         }),
-        trouble: None,
-        detail: Detail::Builtin(Arc::default()),
+        error: None,
+        detail: PlaneDetail::Builtin(Arc::default()),
     }
 }
 
@@ -51,7 +51,7 @@ impl Plane for Recorder {
 
     fn report(&self) -> Report {
         Report {
-            trouble: self
+            error: self
                 .fails
                 .load(Relaxed)
                 .then(|| problem::Problem::failed("recorder", "broken")),
@@ -79,7 +79,7 @@ impl Rig {
         let (views_tx, views_rx) = watch::channel(Arc::new(View::empty("here", "lab")));
         let (calls_tx, calls_rx) = mpsc::unbounded_channel();
         let planes = Planes {
-            vacated: CancellationToken::new(),
+            ports_released: CancellationToken::new(),
             ..Planes::new(views_rx, CancellationToken::new())
         };
         let fails = Arc::<AtomicBool>::default();
@@ -97,7 +97,7 @@ impl Rig {
     }
 
     fn route(&self, number: u64) {
-        self.views_tx.send_replace(View::of_routes(Routes {
+        self.views_tx.send_replace(View::from_routes(Routes {
             number,
             ..Routes::default()
         }));
@@ -116,7 +116,7 @@ async fn newest_view_is_applied_once_the_ports_are_vacated() {
     rig.route(1);
     rig.expect(&["check at 0", "check at 1000"]).await;
     rig.route(2);
-    rig.planes.vacated.cancel();
+    rig.planes.ports_released.cancel();
     rig.expect(&["apply 2 at 1000", "check at 2000"]).await;
     rig.planes.shutdown.cancel();
     rig.expect(&["stay at 2000"]).await;
@@ -125,7 +125,7 @@ async fn newest_view_is_applied_once_the_ports_are_vacated() {
 #[tokio::test(start_paused = true)]
 async fn constant_changes_do_not_prevent_checks() {
     let mut rig = Rig::start();
-    rig.planes.vacated.cancel();
+    rig.planes.ports_released.cancel();
     rig.expect(&["check at 0"]).await;
     rig.route(1);
     rig.expect(&["apply 1 at 0"]).await;
@@ -151,7 +151,7 @@ async fn problem_is_retried_with_growing_pauses() {
 #[tokio::test(start_paused = true)]
 async fn departure_is_not_applied_and_the_plane_ends_with_the_shutdown() {
     let mut rig = Rig::start();
-    rig.planes.vacated.cancel();
+    rig.planes.ports_released.cancel();
     rig.planes.leaving.cancel();
     rig.route(1);
     tokio::time::sleep(Duration::from_secs(2)).await;

@@ -30,7 +30,7 @@ use rustix::thread::{CapabilitySet, capabilities};
 use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
 
-use self::pasta_markers::Markers;
+use self::pasta_markers::PastaMarkers;
 use crate::bpf::{KernelError, ip_bytes, raise_locked_memory};
 
 /// Built from `program.c` by `build-bpf`.
@@ -60,7 +60,7 @@ pub(crate) struct Steering {
     address: SocketAddr,
     /// Reserves that address while there is no listener.
     _reservation: Socket,
-    markers: Markers,
+    markers: PastaMarkers,
 }
 
 impl fmt::Debug for Steering {
@@ -100,7 +100,7 @@ impl Steering {
             .try_into()?;
         steer.load()?;
         steer.attach(File::open("/proc/thread-self/ns/net")?)?;
-        let reservation = sharing_socket(SocketAddr::new(bind, 0))?;
+        let reservation = reuse_port_socket(SocketAddr::new(bind, 0))?;
         Ok(Self {
             _program: program,
             listeners: listeners.try_into()?,
@@ -108,13 +108,13 @@ impl Steering {
             refused_ports: BTreeSet::new(),
             address: reservation.local_addr()?.as_socket().ok_or_else(missing)?,
             _reservation: reservation,
-            markers: Markers::default(),
+            markers: PastaMarkers::default(),
         })
     }
 
     /// Opens a socket that gets the connections for `port`.
     pub(crate) fn listen(&mut self, port: u16, backlog: i32) -> io::Result<TcpListener> {
-        let socket = sharing_socket(self.address)?;
+        let socket = reuse_port_socket(self.address)?;
         // Accepted connections inherit `SO_REUSEADDR`, so they do not keep a server from binding
         // their port number.
         socket.set_reuse_address(true)?;
@@ -163,7 +163,7 @@ impl Steering {
 
 /// Returns a TCP socket that is bound with `SO_REUSEPORT`, so that other sockets of this user can
 /// share the address.
-fn sharing_socket(address: SocketAddr) -> io::Result<Socket> {
+fn reuse_port_socket(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_reuse_port(true)?;
     socket.bind(&address.into())?;

@@ -19,13 +19,13 @@ const PASTA: [&str; 2] = ["/usr/bin/pasta", "/usr/local/bin/pasta"];
 
 /// Steered ports, each with its marker if it has one.
 #[derive(Debug, Default)]
-pub(super) struct Markers {
+pub(super) struct PastaMarkers {
     by_port: BTreeMap<u16, Option<Socket>>,
     /// Whether some markers are missing for lack of file descriptors.
     is_short: bool,
 }
 
-impl Markers {
+impl PastaMarkers {
     pub(super) fn add(&mut self, port: u16) {
         self.by_port.entry(port).or_default();
     }

@@ -1,7 +1,7 @@
 //! Finds risks of data loss by comparing where a service's data is now with where the plan puts it.
 //!
 //! Traffic can move in three directions: from another host to this one, between two mount sources
-//! on this host, and away from this host. In the first two cases, [`gap`] checks the destination.
+//! on this host, and away from this host. In the first two cases, [`copy_defect`] checks the destination.
 //! In the third, the other host has already checked it, and the service's home records the result.
 
 use std::{
@@ -14,16 +14,16 @@ use docker::is_for_logs_or_sockets;
 
 use super::{
     homes::{has_handed_over, was_home},
-    local::{is_borrowed, is_detached, lost_mount, may_have_data, present_records, was_used},
+    local::{current_records, has_foreign_files, is_detached, lost_mount, may_have_data, was_used},
     remote::{RemoteData, remote_data},
 };
 use crate::{
     plan::Plan,
     project::{
-        ComposeService, Contents, Files, LocalContainer, Mount, MountRecord, MountSource, Role,
-        contents::is_named_for_logs,
+        ComposeService, FileState, LocalContainer, MountContents, MountRecord, MountRole,
+        MountSource, ServiceMount, contents::is_named_for_logs,
     },
-    rules::Data,
+    rules::DataState,
 };
 
 /// Slack for comparing timestamps: Docker reports volume times in whole seconds, and host clocks
@@ -32,7 +32,7 @@ const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
 
 /// Why a mount source does not count as an up-to-date copy of the original data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Gap {
+pub(crate) enum CopyDefect {
     Empty,
     /// The original container is still running and may write more data.
     Running,
@@ -49,14 +49,14 @@ pub(crate) enum Hazard<'a> {
     /// or `None` for a volume that the image declares.
     Arrival {
         from: RemoteData,
-        mount: Option<&'a Mount>,
-        gap: Gap,
+        mount: Option<&'a ServiceMount>,
+        gap: CopyDefect,
     },
     /// The service switches to another mount source on this host.
     Relocation {
         from: MountRecord,
         to: Option<MountSource>,
-        gap: Gap,
+        gap: CopyDefect,
     },
     /// The mounts are unchanged, but the variable or symlink named by `title` no longer points to
     /// the data at `path`.
@@ -70,50 +70,54 @@ pub(crate) enum Hazard<'a> {
     },
     /// This host is the service's home, but has neither its data nor its placement, as after a
     /// reinstall.
-    LostHome(&'a Mount),
+    LostHome(&'a ServiceMount),
 }
 
 /// The container that has written the data.
 #[derive(Debug, Clone, Copy)]
-struct Original {
+struct OriginalContainer {
     is_running: bool,
     last_run: Option<Timestamp>,
 }
 
 /// Checks whether `copy` is up to date: it must be non-empty, unused, and made after the original
 /// container last ran.
-fn gap(original: Original, copy: Contents, was_used: bool) -> Option<Gap> {
+fn copy_defect(
+    original: OriginalContainer,
+    copy: MountContents,
+    was_used: bool,
+) -> Option<CopyDefect> {
     let is_older = copy
-        .made
+        .filled_at
         .zip(original.last_run)
         .is_some_and(|(made, last_run)| made.plus(CLOCK_TOLERANCE) < last_run);
     if !copy.is_filled() {
-        Some(Gap::Empty)
+        Some(CopyDefect::Empty)
     } else if was_used {
-        Some(Gap::Used)
+        Some(CopyDefect::Used)
     } else if original.is_running {
-        Some(Gap::Running)
+        Some(CopyDefect::Running)
     } else {
-        is_older.then_some(Gap::Older)
+        is_older.then_some(CopyDefect::Older)
     }
 }
 
 /// Reports whether this host has the data that a service's clients use.
-pub fn data_state(plan: &Plan<'_>, name: &str) -> Data {
+pub fn data_state(plan: &Plan<'_>, name: &str) -> DataState {
     let (service, container) = (&plan.project.services[name], plan.service_container(name));
     if plan.unfinished_copies.contains(&name) && service.is_stateful() {
-        Data::Declared
+        DataState::Declared
     } else if !may_have_data(plan, name) || service.is_hidden() {
         // A hidden service only has clients on its own host.
-        Data::None
+        DataState::None
     } else if has_handed_over(plan, name, container) {
-        Data::HandedOver
-    } else if departure(plan, name, container).is_some() {
-        Data::Here
+        DataState::HandedOver
+    } else if abandoned_source(plan, name, container).is_some() {
+        DataState::Here
     } else if service.is_stateful() {
-        Data::Declared
+        DataState::Declared
     } else {
-        Data::None
+        DataState::None
     }
 }
 
@@ -131,16 +135,16 @@ pub(crate) fn find<'a>(
         return hazards;
     }
     if !plan.local.contains(name) {
-        hazards.extend(departure(plan, name, container).map(Hazard::Departure));
+        hazards.extend(abandoned_source(plan, name, container).map(Hazard::Departure));
     } else if !plan.cluster.is_guest {
         // Clients in the cluster never reach a guest's services.
         match remote_data(plan, name) {
-            Some(from) => hazards.extend(arrival(plan, name, from)),
+            Some(from) => hazards.extend(arrival_hazard(plan, name, from)),
             None => {
                 hazards.extend(
-                    present_records(plan, name)
+                    current_records(plan, name)
                         .into_iter()
-                        .filter_map(|from| relocation(plan, name, from)),
+                        .filter_map(|from| relocation_hazard(plan, name, from)),
                 );
                 hazards.extend(
                     lost_home(plan, name)
@@ -150,26 +154,26 @@ pub(crate) fn find<'a>(
             }
         }
         let last = container.or_else(|| plan.removed_container(name));
-        hazards.extend(last.and_then(|container| redirection(plan, container)));
+        hazards.extend(last.and_then(|container| redirection_hazard(plan, container)));
         hazards.extend(second_writer(plan, name, containers));
     }
     hazards
 }
 
-fn arrival<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<Hazard<'a>> {
+fn arrival_hazard<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<Hazard<'a>> {
     let (project, service) = (plan.project, &plan.project.services[name]);
-    let original = Original {
+    let original = OriginalContainer {
         is_running: from.service.is_running,
         last_run: from.service.last_run,
     };
     let was_here = plan.previous.services.contains(name) || was_home(plan, name);
-    let gap_of = |mount: &Mount| {
+    let gap_of = |mount: &ServiceMount| {
         let was_used = was_here
             || mount
                 .real_source
                 .as_ref()
                 .is_some_and(|source| was_used(plan, source));
-        gap(original, project.contents(mount), was_used)
+        copy_defect(original, project.contents(mount), was_used)
     };
     // Take the strongest evidence, over all mounts, that data was copied here.
     let copies = service
@@ -178,17 +182,17 @@ fn arrival<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<Hazard<'
     let copied = copies.map(|mount| project.contents(mount).files).max();
     // The original host's mounts cannot be inspected. So if one mount holds a copy, assume that the
     // others hold configuration or were empty there too.
-    let is_excused = |mount: &Mount| match project.contents(mount).files {
-        _ if mount.role == Role::Logs => copied.is_some(),
-        Files::Missing => mount.is_anonymous() && copied == Some(Files::Data),
-        Files::None => copied == Some(Files::Data),
-        Files::Unwritten => copied.is_some(),
-        Files::Data => false,
+    let is_excused = |mount: &ServiceMount| match project.contents(mount).files {
+        _ if mount.role == MountRole::Logs => copied.is_some(),
+        FileState::Missing => mount.is_anonymous() && copied == Some(FileState::Data),
+        FileState::None => copied == Some(FileState::Data),
+        FileState::Unwritten => copied.is_some(),
+        FileState::Data => false,
     };
     let lacking = service.data_mounts().filter(|mount| !is_excused(mount));
     let lacking = lacking.filter_map(|mount| Some((mount, gap_of(mount)?)));
     if let Some((mount, gap)) =
-        lacking.min_by_key(|(mount, _)| project.contents(mount).files == Files::Unwritten)
+        lacking.min_by_key(|(mount, _)| project.contents(mount).files == FileState::Unwritten)
     {
         return Some(Hazard::Arrival {
             from,
@@ -202,38 +206,38 @@ fn arrival<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<Hazard<'
         .iter()
         .any(|path| !service.stores_at(path));
     let needed = if has_image_volume {
-        Files::Data
+        FileState::Data
     } else {
-        Files::Unwritten
+        FileState::Unwritten
     };
     (copied < Some(needed)).then_some(Hazard::Arrival {
         from,
         mount: None,
-        gap: Gap::Empty,
+        gap: CopyDefect::Empty,
     })
 }
 
-fn relocation<'a>(plan: &Plan<'a>, name: &str, from: MountRecord) -> Option<Hazard<'a>> {
+fn relocation_hazard<'a>(plan: &Plan<'a>, name: &str, from: MountRecord) -> Option<Hazard<'a>> {
     let scan = &plan.project.scan;
     let mut to = plan.project.next_source(name, &from);
     to.take_if(|to| *to == from.source && is_detached(plan, &from));
-    let copy = scan.of(to.as_ref());
+    let copy = scan.contents_of(to.as_ref());
     let container = plan.last_container(&from.service);
     let is_running = container.is_some_and(|container| container.is_running);
-    let is_at_stake = match scan.of(Some(&from.source)).files {
+    let is_at_stake = match scan.contents_of(Some(&from.source)).files {
         _ if to.as_ref() == Some(&from.source) || is_for_logs_or_sockets(&from.path) => false,
         _ if scan.log_directories.contains(&from.source) => false,
-        Files::Missing => false,
-        Files::None => is_running && plan.project.services[name].saves_on_exit(name),
+        FileState::Missing => false,
+        FileState::None => is_running && plan.project.services[name].saves_on_exit(name),
         // Files that were never modified are configuration, which each release may replace or drop.
-        Files::Unwritten => to.is_some() && !copy.is_filled(),
-        Files::Data => true,
+        FileState::Unwritten => to.is_some() && !copy.is_filled(),
+        FileState::Data => true,
     };
-    let original = Original {
+    let original = OriginalContainer {
         is_running,
         last_run: container.and_then(|container| container.last_run),
     };
-    let gap = gap(
+    let gap = copy_defect(
         original,
         copy,
         to.as_ref().is_some_and(|source| was_used(plan, source)),
@@ -241,15 +245,15 @@ fn relocation<'a>(plan: &Plan<'a>, name: &str, from: MountRecord) -> Option<Haza
     is_at_stake.then_some(Hazard::Relocation { from, to, gap })
 }
 
-fn redirection<'a>(plan: &Plan<'a>, container: &LocalContainer) -> Option<Hazard<'a>> {
+fn redirection_hazard<'a>(plan: &Plan<'a>, container: &LocalContainer) -> Option<Hazard<'a>> {
     let (project, service) = (plan.project, &plan.project.services[&container.service]);
     for record in &container.records {
-        let files = project.scan.of(Some(&record.source)).files;
+        let files = project.scan.contents_of(Some(&record.source)).files;
         // The link's old target cannot be scanned, so the name alone tells logs from data.
         let relinked = relinked_mount(plan, container, record);
         if let Some(mount) = relinked.filter(|mount| !is_named_for_logs(mount.source.as_ref())) {
             return Some(Hazard::Redirection {
-                title: mount.title(),
+                title: mount.display_name(),
                 path: record.path.clone(),
             });
         }
@@ -259,8 +263,8 @@ fn redirection<'a>(plan: &Plan<'a>, container: &LocalContainer) -> Option<Hazard
                 .get(variable)
                 .and_then(|value| value.as_str());
             let is_changed =
-                next.is_some_and(|next| redirected(service, record, path, next).is_some());
-            if is_changed && files == Files::Data {
+                next.is_some_and(|next| redirect_target(service, record, path, next).is_some());
+            if is_changed && files == FileState::Data {
                 return Some(Hazard::Redirection {
                     title: variable.clone(),
                     path: path.clone(),
@@ -280,7 +284,7 @@ pub(crate) enum NewTarget {
 
 /// Returns where a path variable points if its `new` value leads to other files than the `old` one.
 /// Allows for a changed mount target.
-pub(crate) fn redirected(
+pub(crate) fn redirect_target(
     service: &ComposeService,
     record: &MountRecord,
     old: &str,
@@ -303,10 +307,11 @@ pub(super) fn relinked_mount<'a>(
     plan: &Plan<'a>,
     container: &LocalContainer,
     record: &MountRecord,
-) -> Option<&'a Mount> {
+) -> Option<&'a ServiceMount> {
     // Docker creates the bind source of a running container, so it can only be missing if a symlink
     // has changed.
-    let is_missing = plan.project.scan.of(Some(&record.source)).files == Files::Missing;
+    let is_missing =
+        plan.project.scan.contents_of(Some(&record.source)).files == FileState::Missing;
     let mut mounts = plan.project.services[&container.service].data_mounts();
     mounts
         .find(|mount| mount.is_link_to(&record.source))
@@ -315,7 +320,11 @@ pub(super) fn relinked_mount<'a>(
 
 /// Returns the display name of the mount source whose data clients would lose if the service left
 /// this host.
-fn departure(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) -> Option<String> {
+fn abandoned_source(
+    plan: &Plan<'_>,
+    name: &str,
+    container: Option<&LocalContainer>,
+) -> Option<String> {
     let (project, service) = (plan.project, &plan.project.services[name]);
     // Compose loses track of an anonymous volume, no matter where the service moves.
     if let Some(id) = container.and_then(|container| container.anonymous_volume.as_ref()) {
@@ -327,23 +336,23 @@ fn departure(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) ->
         return None;
     }
     let was_chosen = plan.previous.services.contains(name);
-    let had_plain_compose = plan.is_first_call() && !plan.cluster.is_guest;
+    let had_plain_compose = plan.is_first_run() && !plan.cluster.is_guest;
     let was_taken_down = was_chosen && plan.removed_container(name).is_some();
-    let is_in_use = |mount: &&Mount| {
+    let is_in_use = |mount: &&ServiceMount| {
         let contents = project.contents(mount);
         container.is_some()
-            || (was_taken_down && contents.files != Files::Missing)
+            || (was_taken_down && contents.files != FileState::Missing)
             || (was_chosen && contents.is_filled())
             || (had_plain_compose
-                && contents.files == Files::Data
-                && !is_borrowed(plan, name, mount))
+                && contents.files == FileState::Data
+                && !has_foreign_files(plan, name, mount))
     };
     if let Some(mount) = service
         .data_mounts()
         .filter(is_in_use)
         .max_by_key(|mount| project.contents(mount).files)
     {
-        return Some(mount.title_with_path());
+        return Some(mount.display_name_with_path());
     }
     // The Compose file may have switched to another mount source, or renamed the service.
     let is_left = |record: &MountRecord| {
@@ -354,9 +363,9 @@ fn departure(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) ->
                 .is_none_or(|home| *home == plan.cluster.hostname)
         };
         (is_called || had_plain_compose)
-            && project.scan.of(Some(&record.source)).files == Files::Data
+            && project.scan.contents_of(Some(&record.source)).files == FileState::Data
     };
-    match present_records(plan, name).into_iter().find(is_left) {
+    match current_records(plan, name).into_iter().find(is_left) {
         Some(record) => Some(format!("{} at {}", record.source, record.path)),
         None => container
             .and_then(|_| service.data_label())
@@ -396,14 +405,15 @@ fn second_writer<'a>(
         .map(|(container, record)| (&**container, record));
     let mut others = orphans.chain(foreign_mounts.filter(|(_, record)| record.service == name));
     let (container, record) = others.find(|(_, record)| {
-        is_new(&record.source) && project.scan.of(Some(&record.source)).files == Files::Data
+        is_new(&record.source)
+            && project.scan.contents_of(Some(&record.source)).files == FileState::Data
     })?;
     Some(Hazard::SecondWriter { container, record })
 }
 
 /// Returns the empty mount if this host is the service's home but unexpectedly has no data. After
 /// `down -v` the service is still in the placement, so an empty start is expected.
-fn lost_home<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a Mount> {
+fn lost_home<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a ServiceMount> {
     let has_callers = plan.names().any(|other| plan.runs_elsewhere(other));
     let is_unexpected =
         has_callers && plan.home(name).is_some() && !plan.previous.services.contains(name);

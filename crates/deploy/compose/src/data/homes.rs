@@ -7,7 +7,7 @@
 use catalog::HomeReason;
 
 use super::{local::has_files, remote::remote_data};
-use crate::{plan::Plan, project::LocalContainer, rules::Code};
+use crate::{plan::Plan, project::LocalContainer, rules::CheckCode};
 
 /// Whether this host is a former home of the service.
 pub(crate) fn was_home(plan: &Plan<'_>, name: &str) -> bool {
@@ -89,7 +89,7 @@ fn reason_to_move(plan: &Plan<'_>, name: &str) -> Option<HomeReason> {
             .placement
             .overridden
             .iter()
-            .any(|id| id.is(Code::EmptyCopy, name));
+            .any(|id| id.is(CheckCode::EmptyCopy, name));
     Some(match is_copied && !is_lost {
         true => HomeReason::Move,
         false => HomeReason::Restore,

@@ -3,12 +3,13 @@
 use crate::{
     plan::Plan,
     project::{
-        Files, Mount, MountRecord, MountSource, Project, Role, servers::Removed, storage::renew,
+        FileState, MountRecord, MountRole, MountSource, Project, ServiceMount,
+        servers::RemovedService, storage::upsert_record,
     },
 };
 
 /// Maximum number of former mount records that a placement keeps. Each release directory adds some.
-const FORMER_MAX: usize = 32;
+const FORMER_RECORDS_MAX: usize = 32;
 
 impl Project {
     /// Returns the mount source that the service's next container will have at the path of
@@ -38,15 +39,21 @@ impl Project {
 }
 
 /// The mount sources in which a service has its data now, under this name or an earlier one.
-pub fn present_records(plan: &Plan<'_>, name: &str) -> Vec<MountRecord> {
+pub fn current_records(plan: &Plan<'_>, name: &str) -> Vec<MountRecord> {
     let present = plan.records.iter().filter(|record| !record.is_former);
-    let own = present.filter(|record| record.service == name || succeeds(plan, name, record));
+    let own =
+        present.filter(|record| record.service == name || is_renamed_from(plan, name, record));
     let matters = |record: &&MountRecord| {
-        !is_detached(plan, record) || plan.project.scan.of(Some(&record.source)).is_filled()
+        !is_detached(plan, record)
+            || plan
+                .project
+                .scan
+                .contents_of(Some(&record.source))
+                .is_filled()
     };
     own.filter(matters)
         .cloned()
-        .chain(spare_volume(plan, name))
+        .chain(leftover_volume(plan, name))
         .collect()
 }
 
@@ -57,13 +64,13 @@ pub(crate) fn is_detached(plan: &Plan<'_>, record: &MountRecord) -> bool {
 }
 
 /// Whether the new service `name` looks like a rename of the removed service in `record`.
-fn succeeds(plan: &Plan<'_>, name: &str, record: &MountRecord) -> bool {
+fn is_renamed_from(plan: &Plan<'_>, name: &str, record: &MountRecord) -> bool {
     let service = &plan.project.services[name];
     let is_new = !plan.previous.services.contains(name)
         && !plan.previous.stand_ins.contains_key(name)
         && !plan.runs_elsewhere(name);
     let orphan = plan.last_container(&record.service);
-    let removed = Removed {
+    let removed = RemovedService {
         path: &record.path,
         image: orphan.and_then(|orphan| orphan.image.as_deref()),
         is_recent: orphan.is_some() || plan.previous.services.contains(&record.service),
@@ -76,14 +83,14 @@ fn succeeds(plan: &Plan<'_>, name: &str, record: &MountRecord) -> bool {
         service.stores_at(&record.path) && service.mount_of(&record.source).is_some();
     is_new
         && !plan.project.services.contains_key(&record.service)
-        && (has_same_mount || has_same_image || service.may_succeed(&removed))
+        && (has_same_mount || has_same_image || service.may_be_rename_of(&removed))
 }
 
 /// Guesses which leftover volume held the service's data. After `docker compose down`, nothing
 /// links a volume to its service, so a volume dropped from the Compose file may belong to a service
 /// whose volume is new.
-fn spare_volume(plan: &Plan<'_>, name: &str) -> Option<MountRecord> {
-    if !plan.is_first_call() || !plan.containers.is_empty() {
+fn leftover_volume(plan: &Plan<'_>, name: &str) -> Option<MountRecord> {
+    if !plan.is_first_run() || !plan.containers.is_empty() {
         return None;
     }
     let (project, scan) = (plan.project, &plan.project.scan);
@@ -91,7 +98,7 @@ fn spare_volume(plan: &Plan<'_>, name: &str) -> Option<MountRecord> {
     let new =
         mounts.find(|mount| mount.is_named_volume() && !project.contents(mount).is_filled())?;
     let (spare, _) = scan.contents.iter().find(|(source, contents)| {
-        contents.shows_use && contents.files == Files::Data && !project.mounts(source)
+        contents.shows_use && contents.files == FileState::Data && !project.mounts(source)
     })?;
     Some(new.record(name, spare, scan.at?))
 }
@@ -118,15 +125,15 @@ pub(super) fn was_used(plan: &Plan<'_>, source: &MountSource) -> bool {
     plan.records
         .iter()
         .any(|record| is_there(record) && !is_pending(record))
-        || (plan.project.scan.of(Some(source)).shows_use && !is_prepared)
+        || (plan.project.scan.contents_of(Some(source)).shows_use && !is_prepared)
 }
 
 /// Whether a local service gets another mount source for data that it has.
-pub fn relocates(plan: &Plan<'_>, name: &str) -> bool {
+pub fn changes_data_source(plan: &Plan<'_>, name: &str) -> bool {
     plan.local.contains(name)
-        && present_records(plan, name).iter().any(|record| {
+        && current_records(plan, name).iter().any(|record| {
             let source = Some(&record.source);
-            plan.project.scan.of(source).files == Files::Data
+            plan.project.scan.contents_of(source).files == FileState::Data
                 && !plan.project.scan.log_directories.contains(&record.source)
                 && plan.project.next_source(name, record).as_ref() != source
         })
@@ -134,7 +141,7 @@ pub fn relocates(plan: &Plan<'_>, name: &str) -> bool {
 
 /// Returns the mount in which a local service would start without data. Skips running containers
 /// and anonymous volumes that stay with their container.
-pub fn empty_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a Mount> {
+pub fn empty_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a ServiceMount> {
     let container = plan.service_container(name);
     plan.project.services[name].data_mounts().find(|mount| {
         let is_kept = container.is_some_and(|own| {
@@ -142,13 +149,13 @@ pub fn empty_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a Mount> {
         });
         !plan.project.contents(mount).is_filled()
             && !is_kept
-            && mount.role != Role::Logs
+            && mount.role != MountRole::Logs
             && !was_left_empty(plan, name, mount)
     })
 }
 
 /// Whether an empty mount is as `sidecar down` left it, rather than deleted or recreated since.
-fn was_left_empty(plan: &Plan<'_>, name: &str, mount: &Mount) -> bool {
+fn was_left_empty(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> bool {
     let mut saved = plan
         .previous
         .saved_containers
@@ -162,19 +169,19 @@ fn was_left_empty(plan: &Plan<'_>, name: &str, mount: &Mount) -> bool {
         else {
             return false;
         };
-        let contents = plan.project.scan.of(Some(&record.source));
+        let contents = plan.project.scan.contents_of(Some(&record.source));
         match record.source {
             MountSource::Path(_) => saved.empty_binds.contains(&record.source),
-            _ => contents.files == Files::None && contents.made <= saved.last_run,
+            _ => contents.files == FileState::None && contents.filled_at <= saved.last_run,
         }
     })
 }
 
 /// Like [`empty_mount`], but returns `None` if another mount has data, because the empty one may
 /// then be unused.
-pub(crate) fn lost_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a Mount> {
+pub(crate) fn lost_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a ServiceMount> {
     let mut mounts = plan.project.services[name].data_mounts();
-    let has_data = mounts.any(|mount| plan.project.contents(mount).files == Files::Data);
+    let has_data = mounts.any(|mount| plan.project.contents(mount).files == FileState::Data);
     empty_mount(plan, name).filter(|_| !has_data)
 }
 
@@ -196,13 +203,13 @@ pub fn record_mounts(plan: &mut Plan<'_>) {
             && !project
                 .services
                 .keys()
-                .any(|name| succeeds(plan, name, record));
+                .any(|name| is_renamed_from(plan, name, record));
         record.is_former |= !is_waiting;
     }
     for name in plan.local.iter().filter(|name| may_have_data(plan, name)) {
         for mount in project.services[*name].data_mounts() {
             if let Some((source, now)) = mount.real_source.as_ref().zip(project.scan.at) {
-                renew(&mut records, &mount.record(name, source, now));
+                upsert_record(&mut records, &mount.record(name, source, now));
             }
         }
     }
@@ -210,7 +217,7 @@ pub fn record_mounts(plan: &mut Plan<'_>) {
         .iter()
         .filter(|record| record.is_former)
         .count()
-        .saturating_sub(FORMER_MAX);
+        .saturating_sub(FORMER_RECORDS_MAX);
     records
         .extract_if(.., |record| record.is_former)
         .take(surplus)
@@ -233,9 +240,10 @@ pub fn may_have_data(plan: &Plan<'_>, name: &str) -> bool {
 
 /// Whether a mount's files belong to something else: the host, or (for an inactive service) an
 /// active service.
-pub(super) fn is_borrowed(plan: &Plan<'_>, name: &str, mount: &Mount) -> bool {
+pub(super) fn has_foreign_files(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> bool {
     let active = plan.names().filter(|other| plan.is_active(other));
     let mut mounts = active.flat_map(|other| plan.project.services[other].data_mounts());
     mount.is_temporary_directory()
-        || (!plan.is_active(name) && mounts.any(|theirs| plan.project.are_split(mount, theirs)))
+        || (!plan.is_active(name)
+            && mounts.any(|theirs| plan.project.share_local_files(mount, theirs)))
 }

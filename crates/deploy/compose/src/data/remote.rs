@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use discovery::docker::choice::DataService;
+use discovery::docker::placement::DataService;
 
-use super::local::{lost_mount, present_records};
+use super::local::{current_records, lost_mount};
 use crate::plan::Plan;
 
 /// The data that a service's clients use, when it is on another host.
@@ -32,7 +32,7 @@ pub(crate) fn remote_data(plan: &Plan<'_>, name: &str) -> Option<RemoteData> {
     }
     let inventory = plan.cluster.inventories.of(hosts.first()?);
     let mut service = inventory
-        .and_then(|inventory| plan.trace(name, inventory))
+        .and_then(|inventory| plan.find_in_inventory(name, inventory))
         .unwrap_or_default();
     service.is_running |= has_instance;
     Some(RemoteData { hosts, service })
@@ -45,7 +45,7 @@ fn host_without_instance<'a>(plan: &'a Plan<'_>, name: &str) -> Option<&'a str> 
     if home.is_some() || plan.previous.services.contains(name) {
         return Some(&home?.host);
     }
-    let records = present_records(plan, name);
+    let records = current_records(plan, name);
     let earlier_name = records.iter().find(|record| record.service != name);
     if let Some(home) = earlier_name.and_then(|record| plan.recorded_home(&record.service)) {
         return (home != own).then_some(home);
@@ -57,7 +57,7 @@ fn host_without_instance<'a>(plan: &'a Plan<'_>, name: &str) -> Option<&'a str> 
         .is_some_and(|home| home.reason.is_explicit());
     let outdates = |home: &String| home != own || (is_named && lost_mount(plan, name).is_none());
     let traced = plan.cluster.other_inventories().find(|other| {
-        plan.trace(name, other).is_some_and(|trace| {
+        plan.find_in_inventory(name, other).is_some_and(|trace| {
             plan.recorded_home(&trace.service)
                 .is_none_or(|home| *home == other.host || !outdates(home))
         })

@@ -1,6 +1,6 @@
 //! Orders one host's steps and groups them into batches. Does no I/O.
 //!
-//! [`Graph::next`] decides the order. Replacements that are ready at the same time share a step,
+//! [`DependencyGraph::next`] decides the order. Replacements that are ready at the same time share a step,
 //! unless one service calls the other or memory is short.
 //!
 //! Servers of the same application may be *backups* of each other behind a load balancer, as `blue` and `green` are. They are never
@@ -14,39 +14,40 @@ use super::{
 };
 use crate::{
     project::LocalContainer,
-    rules::{Action, Calls, Graph, Pending},
+    rules::{Action, CallOrdering, DependencyGraph, PendingWork},
 };
 
 /// Maximum number of services replaced in parallel, unless `--parallel` is given.
 const PARALLEL_MAX: usize = 16;
 /// Estimated memory use of the processes that perform one replacement, in KiB.
-const TASK_MEMORY: u64 = 64 << 10;
+const REPLACEMENT_MEMORY_KIB: u64 = 64 << 10;
 
 /// The steps that each service needs.
-type Actions<'a> = BTreeMap<&'a str, Vec<Step<'a>>>;
+type StepsByService<'a> = BTreeMap<&'a str, Vec<Step<'a>>>;
 
 /// Puts the steps in order, and adds the checks of the started services.
-pub(super) fn arrange<'a>(
+pub(super) fn order_steps<'a>(
     release: &Release<'a>,
     changes: &Changes,
-    mut open: Actions<'a>,
+    mut open: StepsByService<'a>,
 ) -> Vec<Step<'a>> {
     open.retain(|_, steps| !steps.is_empty());
     let project = release.project;
-    let graph = &Graph::new(
+    let graph = &DependencyGraph::new(
         &Vec::from_iter(project.service_names()),
         |name, other| project.services[name].depends_on.contains_key(other),
-        |name, other| release.is_local(name) && project.names(name, other),
-        Calls::Advisory,
+        |name, other| release.is_local(name) && project.refers_to(name, other),
+        CallOrdering::Advisory,
     );
-    let mut urgent = graph.urgent(&pending(&open), |work| release.is_job(work.service));
+    let mut urgent =
+        graph.priority_services(&pending_work(&open), |work| release.is_job(work.service));
     // Start stand-ins early: they replace nothing, and jobs need them to resolve the services that
     // they call.
     let is_stand_in_start =
         |name: &&&str| matches!(open[*name][..], [Step::Start(_)]) && !release.is_local(name);
     urgent.extend(open.keys().filter(is_stand_in_start));
     let (mut steps, mut unchecked) = (Vec::new(), Vec::new());
-    while let [name, ref equals @ ..] = next(release, changes, graph, &open, &urgent)[..] {
+    while let [name, ref equals @ ..] = next_services(release, changes, graph, &open, &urgent)[..] {
         for step in open.remove(name).unwrap_or_default() {
             match step {
                 Step::Check(services) => unchecked.extend(services),
@@ -57,7 +58,7 @@ pub(super) fn arrange<'a>(
                 Step::Replace(mut together) => {
                     for other in equals {
                         if let [Step::Replace(more)] = &open[other][..]
-                            && may_join(release, changes, graph, &together, &more[0])
+                            && can_run_in_parallel(release, changes, graph, &together, &more[0])
                         {
                             together.extend_from_slice(more);
                             open.remove(other);
@@ -74,7 +75,7 @@ pub(super) fn arrange<'a>(
                     let mut awaited: Vec<_> = unchecked.extract_if(.., is_new_callee).collect();
                     for backup in together
                         .iter()
-                        .flat_map(|one| backups(release, changes, one))
+                        .flat_map(|one| backup_services(release, changes, one))
                     {
                         // During `sidecar up`, an earlier stage may have started the backup.
                         let is_up = is_started(&steps, backup)
@@ -97,10 +98,10 @@ pub(super) fn arrange<'a>(
 }
 
 /// Whether the replacement `new` can run in parallel with `others`.
-fn may_join(
+fn can_run_in_parallel(
     release: &Release<'_>,
     changes: &Changes,
-    graph: &Graph<'_>,
+    graph: &DependencyGraph<'_>,
     others: &[Replacement<'_>],
     new: &Replacement<'_>,
 ) -> bool {
@@ -109,7 +110,7 @@ fn may_join(
         |one: &str, other: &str| one == other || graph.calls(one, other) || graph.calls(other, one);
     let mut services = others.iter().flat_map(|other| &other.services);
     let is_related = services.any(|other| new.services.iter().any(|name| are_related(name, other)));
-    let backups = backups(release, changes, new);
+    let backups = backup_services(release, changes, new);
     let stops_backup = others.iter().any(|other| {
         other.strategy != Strategy::StartFirst
             && other.services.iter().any(|name| backups.contains(name))
@@ -124,7 +125,9 @@ fn may_join(
         }
         Strategy::StopFirst(_) => Some(0),
     };
-    let needed: Option<u64> = all().map(|one| Some(second_copy(one)? + TASK_MEMORY)).sum();
+    let needed: Option<u64> = all()
+        .map(|one| Some(second_copy(one)? + REPLACEMENT_MEMORY_KIB))
+        .sum();
     let has_room = match changes.options.parallel {
         Some(number) => others.len() < number.get(),
         None => {
@@ -138,7 +141,7 @@ fn may_join(
 }
 
 /// The services that may have to take over during a replacement. `--parallel` above 1 overrides this guess.
-fn backups<'a>(
+fn backup_services<'a>(
     release: &Release<'a>,
     changes: &Changes,
     replacement: &Replacement<'_>,
@@ -208,7 +211,7 @@ fn is_started(steps: &[Step<'_>], name: &str) -> bool {
         .any(|step| matches!(step, Step::Start(services) if services.contains(&name)))
 }
 
-fn pending<'a>(open: &'a Actions<'_>) -> Vec<Pending<'a>> {
+fn pending_work<'a>(open: &'a StepsByService<'_>) -> Vec<PendingWork<'a>> {
     let work = open.iter().map(|(service, steps)| {
         let (action, companions) = match &steps[..] {
             [Step::Start(_)] => (Action::Start, &[][..]),
@@ -216,7 +219,7 @@ fn pending<'a>(open: &'a Actions<'_>) -> Vec<Pending<'a>> {
             [Step::Replace(own)] => (Action::Replace, &own[0].services[..]),
             _ => (Action::Check, &[][..]),
         };
-        Pending {
+        PendingWork {
             service,
             action,
             companions,
@@ -226,20 +229,20 @@ fn pending<'a>(open: &'a Actions<'_>) -> Vec<Pending<'a>> {
 }
 
 /// The services whose steps come next.
-fn next<'a>(
+fn next_services<'a>(
     release: &Release<'a>,
     changes: &Changes,
-    graph: &Graph<'_>,
-    open: &Actions<'a>,
+    graph: &DependencyGraph<'_>,
+    open: &StepsByService<'a>,
     urgent: &BTreeSet<&str>,
 ) -> Vec<&'a str> {
     let names = Vec::from_iter(open.keys().copied());
     let mut recovering = names.clone();
     recovering.retain(|name| is_recovering(release, changes, name));
-    let preference = |work: &Pending<'_>| {
+    let preference = |work: &PendingWork<'_>| {
         let name = work.service;
         let awaits_backup = recovering.iter().any(|other| match &open[name][..] {
-            [Step::Replace(own)] => backups(release, changes, &own[0]).contains(other),
+            [Step::Replace(own)] => backup_services(release, changes, &own[0]).contains(other),
             _ => false,
         });
         let is_callee = |other: &&str| *other != name && graph.calls(name, other);
@@ -252,6 +255,6 @@ fn next<'a>(
             release.service(name).has_fixed_port(),
         ]
     };
-    let next = graph.next(&pending(open), urgent, preference);
+    let next = graph.next(&pending_work(open), urgent, preference);
     next.into_iter().map(|position| names[position]).collect()
 }

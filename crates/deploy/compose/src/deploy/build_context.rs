@@ -14,21 +14,21 @@ use serde_json::{Value, json};
 
 use super::engine::DockerEngine;
 use crate::{
-    files::{Directory, OWN_DIRECTORY, Scratch, at, below},
-    programs::files::draft_name,
+    compose_cli::files::draft_name,
+    files::{ProjectDirectory, STATE_DIRECTORY, ScratchDirectory, relative_path, with_path},
     project::{
         Project,
-        contents::resolved,
-        sections::{Build, Copied, unescaped},
+        contents::resolve_symlinks,
+        sections::{Build, WithRawJson, unescaped},
     },
 };
 
 /// The temporary files for the builds of one command.
-pub(super) struct PrivateBuilds {
+pub(super) struct BuildOverrides {
     /// A Compose file that selects the copied Dockerfiles.
     pub(super) file: PathBuf,
     pub(super) warning: Option<Problem>,
-    _scratch: Scratch,
+    _scratch: ScratchDirectory,
 }
 
 /// Writes the temporary Dockerfiles and the Compose file that selects them. Returns `None` if no
@@ -37,12 +37,12 @@ pub(super) fn prepare(
     engine: &DockerEngine,
     project: &Project,
     services: &[&str],
-) -> io::Result<Option<PrivateBuilds>> {
-    let Some(root) = engine.sent_to.as_deref().map(resolved) else {
+) -> io::Result<Option<BuildOverrides>> {
+    let Some(root) = engine.sent_to.as_deref().map(resolve_symlinks) else {
         return Ok(None);
     };
     let has_root = |context: &str| {
-        context.starts_with('/') && root.starts_with(resolved(unescaped(context).as_ref()))
+        context.starts_with('/') && root.starts_with(resolve_symlinks(unescaped(context).as_ref()))
     };
     let has_root_as_additional = |build: &Build| {
         build
@@ -63,11 +63,11 @@ pub(super) fn prepare(
     builds.retain(|(_, build)| {
         build.context.as_deref().is_some_and(has_root) || has_root_as_additional(build)
     });
-    if builds.is_empty() || Directory::open(&root)?.record.variables().is_empty() {
+    if builds.is_empty() || ProjectDirectory::open(&root)?.record.variables().is_empty() {
         return Ok(None);
     }
 
-    let scratch = Scratch::create(root.join(OWN_DIRECTORY).join("build"))?;
+    let scratch = ScratchDirectory::create(root.join(STATE_DIRECTORY).join("build"))?;
     let mut entries = Vec::new();
     for (name, build) in builds
         .iter()
@@ -81,20 +81,21 @@ pub(super) fn prepare(
         entries.push(format!("{name:?}: {{build: !override {settings}}}"));
     }
     let file = scratch.path.join("compose.yaml");
-    fs::write(&file, format!("services: {{{}}}", entries.join(", "))).map_err(at(&file))?;
+    fs::write(&file, format!("services: {{{}}}", entries.join(", "))).map_err(with_path(&file))?;
     let is_ignored = fs::read_to_string(root.join(".dockerignore"))
-        .is_ok_and(|text| text.contains(OWN_DIRECTORY));
-    let warning = (is_unprotected && !is_ignored).then(|| {
-        Problem::warning(
+        .is_ok_and(|text| text.contains(STATE_DIRECTORY));
+    let warning =
+        (is_unprotected && !is_ignored).then(|| {
+            Problem::warning(
             "variables",
             "the build can copy the stored variables into the image",
         )
         .because(
             "the legacy builder and `additional_contexts` read only the project's .dockerignore",
         )
-        .fix(format!("add {OWN_DIRECTORY} and {} to it", draft_name("*")))
-    });
-    Ok(Some(PrivateBuilds {
+        .fix(format!("add {STATE_DIRECTORY} and {} to it", draft_name("*")))
+        });
+    Ok(Some(BuildOverrides {
         file,
         warning,
         _scratch: scratch,
@@ -102,8 +103,13 @@ pub(super) fn prepare(
 }
 
 /// Copies the Dockerfile, writes its ignore file, and returns build settings that use the copy.
-fn copy_dockerfile(build: &Copied<Build>, copy: &Path, override_file: &Path) -> io::Result<Value> {
-    let context = resolved(unescaped(build.context.as_deref().unwrap_or_default()).as_ref());
+fn copy_dockerfile(
+    build: &WithRawJson<Build>,
+    copy: &Path,
+    override_file: &Path,
+) -> io::Result<Value> {
+    let context =
+        resolve_symlinks(unescaped(build.context.as_deref().unwrap_or_default()).as_ref());
     let mut original = context.join(unescaped(
         build.dockerfile.as_deref().unwrap_or("Dockerfile"),
     ));
@@ -115,9 +121,9 @@ fn copy_dockerfile(build: &Copied<Build>, copy: &Path, override_file: &Path) -> 
     let mut settings = build.whole.as_object().cloned().unwrap_or_default();
     let dockerfile = match settings.remove("dockerfile_inline") {
         Some(Value::String(inline)) => unescaped(&inline).into_bytes(),
-        _ => fs::read(&original).map_err(at(&original))?,
+        _ => fs::read(&original).map_err(with_path(&original))?,
     };
-    fs::write(copy, dockerfile).map_err(at(copy))?;
+    fs::write(copy, dockerfile).map_err(with_path(copy))?;
 
     let ignore_file =
         |dockerfile: &Path| PathBuf::from(format!("{}.dockerignore", dockerfile.display()));
@@ -125,20 +131,23 @@ fn copy_dockerfile(build: &Copied<Build>, copy: &Path, override_file: &Path) -> 
         .iter()
         .find(|file| file.exists())
     {
-        Some(file) => fs::read(file).map_err(at(file))?,
+        Some(file) => fs::read(file).map_err(with_path(file))?,
         None => Vec::new(),
     };
     // Exclude the override file too: its labels may contain the variables' values.
-    let override_file =
-        below(&context, &resolved(&Path::new(".").join(override_file))).unwrap_or_default();
+    let override_file = relative_path(
+        &context,
+        &resolve_symlinks(&Path::new(".").join(override_file)),
+    )
+    .unwrap_or_default();
     patterns.extend(
         format!(
-            "\n**/{OWN_DIRECTORY}\n**/{}\n{override_file}\n",
+            "\n**/{STATE_DIRECTORY}\n**/{}\n{override_file}\n",
             draft_name("*")
         )
         .bytes(),
     );
-    fs::write(ignore_file(copy), patterns).map_err(at(copy))?;
+    fs::write(ignore_file(copy), patterns).map_err(with_path(copy))?;
 
     settings.insert(
         "dockerfile".to_owned(),

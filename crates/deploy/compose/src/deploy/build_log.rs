@@ -14,7 +14,7 @@ use tokio::{
 };
 
 use super::effects::{ONLY_TASK, Progress};
-use crate::{console::Console, programs::variables::UNSET_WARNING};
+use crate::{compose_cli::variables::UNSET_WARNING, console::Console};
 
 /// Maximum number of buffered lines. The latest are kept, since the cause of a failure is at the
 /// end.
@@ -53,7 +53,7 @@ pub(super) async fn run(
         if line.contains(UNSET_WARNING) {
             continue;
         }
-        is_shown |= !progress.is_live() && shows_work(&line);
+        is_shown |= !progress.is_live() && is_uncached_step(&line);
         if !is_shown && !line.is_empty() {
             progress.detail(ONLY_TASK, &line);
         }
@@ -74,7 +74,7 @@ pub(super) async fn run(
 }
 
 /// Whether a line comes from a step that was not cached: `#7 0.312 TEXT` of BuildKit, or the notice of the legacy builder.
-fn shows_work(line: &str) -> bool {
+fn is_uncached_step(line: &str) -> bool {
     let mut words = line.split_whitespace();
     let is_of_step = words.next().is_some_and(|word| word.starts_with('#'));
     let has_time = words
@@ -97,14 +97,14 @@ mod tests {
             " ---> Using cache",
             "",
         ] {
-            assert!(!shows_work(line), "{line}");
+            assert!(!is_uncached_step(line), "{line}");
         }
         for line in [
             "#7 0.312 added 57 packages",
             "#7 12.41",
             " ---> Running in 4f2a",
         ] {
-            assert!(shows_work(line), "{line}");
+            assert!(is_uncached_step(line), "{line}");
         }
     }
 }

@@ -7,7 +7,7 @@ use std::{
 
 use ipnet::IpNet;
 
-use super::{record::Record, snapshots::Snapshot};
+use super::{record::ReleaseRecord, snapshots::Snapshot};
 use crate::options::{DeployOptions, Stage};
 
 /// How the existing containers differ from the release, and the resources available for replacing
@@ -20,7 +20,7 @@ pub struct Changes {
     /// The stage that `sidecar up` requested, or `None` to deploy the whole release.
     pub stage: Option<Stage>,
     pub(crate) creates_network: bool,
-    pub(crate) record: Record,
+    pub(crate) record: ReleaseRecord,
     /// The services left unfinished by an earlier run that this run has resumed so far.
     pub(crate) resumed: BTreeSet<String>,
     /// The snapshots that an earlier run has left.
@@ -33,13 +33,13 @@ pub struct Changes {
     pub(crate) tolerated_restarts: BTreeSet<(String, u64)>,
     /// The services for which the note about a long `healthcheck` interval was already printed.
     pub(crate) slow_checks: BTreeSet<String>,
-    pub(crate) memory: Memory,
+    pub(crate) memory: MemoryUsage,
     pub(crate) shared_networks: Vec<SharedNetwork>,
 }
 
 /// Available and used memory on the host, in KiB.
 #[derive(Debug, Default)]
-pub(crate) struct Memory {
+pub(crate) struct MemoryUsage {
     pub(crate) available: u64,
     /// Memory used by each service. Services whose processes are not visible have no entry.
     pub(crate) used: HashMap<String, u64>,

@@ -13,10 +13,10 @@ use deploy_state::{DeployEvent, ServiceStatus};
 use docker::LastRun;
 use problem::{Code, Error, Exit};
 
-use super::{record::Record, snapshots::Snapshot};
+use super::{record::ReleaseRecord, snapshots::Snapshot};
 use crate::{
     engine::forwarder::Forwarder,
-    files::Event,
+    files::DeployPhase,
     project::{ComposeService, LocalContainer},
 };
 
@@ -35,7 +35,7 @@ pub trait Engine {
     /// Returns the last lines of a container's log, or none if its log driver keeps no log.
     async fn last_lines(&self, id: &str) -> Vec<String>;
     /// Runs `up` for these services alone.
-    async fn up(&self, services: &[&str], existing: Existing) -> Result<(), Error>;
+    async fn up(&self, services: &[&str], existing: RecreatePolicy) -> Result<(), Error>;
     async fn start(&self, id: &str) -> Result<(), Error>;
     /// Stops a container as Compose does: after the hooks of its service, and with its own grace period.
     async fn stop(
@@ -47,31 +47,34 @@ pub trait Engine {
     async fn remove(&self, id: &str) -> Result<(), Error>;
     async fn rename(&self, id: &str, name: &str) -> Result<(), Error>;
     async fn has_image_of(&self, container: &LocalContainer) -> bool;
-    async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Error>;
+    async fn take_snapshot(&self, container: &LocalContainer) -> Result<Snapshot, Error>;
     /// Recreates a container from a snapshot, and returns its ID. `returned` maps the old IDs of
     /// already restored containers to their new IDs, since this container may join one of them.
     /// This container's IDs are added.
-    async fn create(
+    async fn restore_snapshot(
         &self,
         snapshot: &Snapshot,
         returned: &mut BTreeMap<String, String>,
     ) -> Result<String, Error>;
-    async fn discard(&self, snapshot: &Snapshot) -> Result<(), Error>;
+    async fn delete_snapshot(&self, snapshot: &Snapshot) -> Result<(), Error>;
     /// Starts a placeholder in a network, and returns it with its addresses.
-    async fn occupy(&self, network: &str) -> Result<(Self::Placeholder, Vec<IpAddr>), Error>;
-    async fn vacate(&self, placeholder: Self::Placeholder);
+    async fn start_placeholder(
+        &self,
+        network: &str,
+    ) -> Result<(Self::Placeholder, Vec<IpAddr>), Error>;
+    async fn stop_placeholder(&self, placeholder: Self::Placeholder);
     /// Creates the image of forwarders, unless it exists.
     async fn prepare_forwarders(&self) -> Result<(), Error>;
     /// Starts a forwarder at the lowest free address of its network.
     async fn start_forwarder(&self, forwarder: &Forwarder<'_>) -> Result<LocalContainer, Error>;
-    async fn store(&self, record: &Record) -> Result<(), Error>;
+    async fn store_record(&self, record: &ReleaseRecord) -> Result<(), Error>;
     /// Applies `event` to the bind-mounted files that `sidecar up` uploaded for these services.
-    fn change_files(&self, services: &[&str], event: Event) -> Result<(), Error>;
+    fn change_files(&self, services: &[&str], event: DeployPhase) -> Result<(), Error>;
 }
 
 /// What `docker compose up` does with existing containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Existing {
+pub enum RecreatePolicy {
     ReplaceOutdated,
     ReplaceAll,
     Keep,
@@ -84,9 +87,9 @@ pub trait Agent {
     async fn instances(&self, service: &str) -> Result<Vec<Instance>, Error>;
     /// Returns the health check result of a local instance. Unlike the instance's status, it is not
     /// masked by a drain.
-    async fn check(&self, id: &str) -> Result<Check, Error>;
+    async fn check(&self, id: &str) -> Result<AgentCheck, Error>;
     /// Returns each instance's call counts for the last minute, from all hosts.
-    async fn calls(&self, service: &str) -> Result<Vec<Calls>, Error>;
+    async fn calls(&self, service: &str) -> Result<Vec<InstanceCallStats>, Error>;
     async fn called_ports(&self, id: &str) -> Result<BTreeSet<u16>, Error>;
     /// Drains an instance for `timeout`. Waits up to `wait` for all hosts to confirm, and up to
     /// `idle` for open calls to finish.
@@ -107,14 +110,14 @@ pub trait Agent {
     /// Makes one attempt to take or renew the cluster's lock for replacing a service.
     async fn acquire_lock(&self, service: &str) -> Result<Turn, Error>;
     async fn release_lock(&self, service: &str) -> Result<(), Error>;
-    async fn note(&self, project: &str, event: &DeployEvent) -> Result<(), Error>;
+    async fn report_event(&self, project: &str, event: &DeployEvent) -> Result<(), Error>;
     /// Compares this host's services with the deploy's desired state. With `asks_peers`, includes
     /// the deploy's other hosts.
     async fn compare(&self, project: &str, asks_peers: bool) -> Result<Vec<ServiceStatus>, Error>;
 }
 
 #[derive(Debug)]
-pub enum Check {
+pub enum AgentCheck {
     NoResult,
     Passes,
     /// The check failed, with this explanation.
@@ -123,7 +126,7 @@ pub enum Check {
 
 /// Call counts of one instance.
 #[derive(Debug, Default)]
-pub struct Calls {
+pub struct InstanceCallStats {
     pub id: String,
     pub total: u64,
     pub errors: u64,
@@ -146,7 +149,7 @@ pub trait Progress {
     /// Shows what the current action is waiting for.
     fn detail(&self, task: usize, detail: &str);
     /// Ends the action, if there is one.
-    fn end(&self, task: usize, ending: Ending<'_>);
+    fn end(&self, task: usize, ending: ActionOutcome<'_>);
     /// Prints a warning that the user may need to act on.
     fn warn(&self, text: &str);
 
@@ -157,20 +160,20 @@ pub trait Progress {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub enum Ending<'a> {
+pub enum ActionOutcome<'a> {
     Done,
     Failed,
     /// The action neither passed nor failed, for this reason.
     Inconclusive(&'a str),
 }
 
-impl Ending<'_> {
-    pub(crate) fn of<T>(outcome: &Result<T, Error>) -> Self {
+impl ActionOutcome<'_> {
+    pub(crate) fn from_result<T>(outcome: &Result<T, Error>) -> Self {
         outcome.as_ref().map_or(Self::Failed, |_| Self::Done)
     }
 }
 
 /// Whether an error means that the agent is unreachable or busy, as during a restart.
-pub fn is_away(error: &Error) -> bool {
+pub fn is_agent_unavailable(error: &Error) -> bool {
     error.exit == Exit::Unreachable || error.problem.code == Some(Code::Unavailable)
 }

@@ -14,16 +14,16 @@ use docker::{DockerClient, LastRun};
 use problem::Error;
 
 use super::{
-    effects::{Engine, Existing},
+    effects::{Engine, RecreatePolicy},
     logs,
-    record::Record,
+    record::ReleaseRecord,
     snapshots::{self, Snapshot},
 };
 use crate::{
-    engine::{self, Store, forwarder::Forwarder, image, placeholder::Placeholder},
-    errors::{Context as _, program_error},
-    files::{Directory, Event},
-    programs::process::{CommandLine, run_to_end},
+    compose_cli::process::{CommandLine, run_without_timeout},
+    engine::{self, PlacementStore, forwarder::Forwarder, image, placeholder::Placeholder},
+    errors::{Context as _, command_error},
+    files::{DeployPhase, ProjectDirectory},
     project::{ComposeService, LocalContainer},
 };
 
@@ -52,14 +52,14 @@ impl DockerEngine {
         &self,
         flags: &[&str],
         services: &[&str],
-        existing: Existing,
+        existing: RecreatePolicy,
     ) -> Result<(), Error> {
         let mut line = self.compose(&[&["up", "--no-build", "--pull=never"], flags].concat());
         match existing {
-            Existing::ReplaceOutdated => {}
-            Existing::ReplaceAll => line.args.push("--force-recreate".to_owned()),
-            Existing::Keep => line.args.push("--no-recreate".to_owned()),
-            Existing::ScaleTo(count) => {
+            RecreatePolicy::ReplaceOutdated => {}
+            RecreatePolicy::ReplaceAll => line.args.push("--force-recreate".to_owned()),
+            RecreatePolicy::Keep => line.args.push("--no-recreate".to_owned()),
+            RecreatePolicy::ScaleTo(count) => {
                 line.args.push("--no-recreate".to_owned());
                 line.args.extend(
                     services
@@ -68,9 +68,9 @@ impl DockerEngine {
                 );
             }
         }
-        let outcome = run_to_end(&line.with(services)).await;
+        let outcome = run_without_timeout(&line.with(services)).await;
         outcome.map_err(|cause| {
-            program_error(&format!("cannot start {}", services.join(", ")), &cause)
+            command_error(&format!("cannot start {}", services.join(", ")), &cause)
         })
     }
 }
@@ -104,12 +104,15 @@ impl Engine for DockerEngine {
         logs::last_lines(&self.docker, id).await
     }
 
-    async fn up(&self, services: &[&str], mut existing: Existing) -> Result<(), Error> {
+    async fn up(&self, services: &[&str], mut existing: RecreatePolicy) -> Result<(), Error> {
         if self.hashes_dependencies {
             // The dependencies are already deployed, so `up --no-start` leaves them unchanged.
             self.run_up(&["--no-start"], services, existing).await?;
-            if matches!(existing, Existing::ReplaceOutdated | Existing::ReplaceAll) {
-                existing = Existing::Keep;
+            if matches!(
+                existing,
+                RecreatePolicy::ReplaceOutdated | RecreatePolicy::ReplaceAll
+            ) {
+                existing = RecreatePolicy::Keep;
             }
         }
         self.run_up(&["--detach", "--no-deps"], services, existing)
@@ -145,12 +148,12 @@ impl Engine for DockerEngine {
         self.docker.image(&container.image_id).await.is_ok()
     }
 
-    async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Error> {
+    async fn take_snapshot(&self, container: &LocalContainer) -> Result<Snapshot, Error> {
         let taken = Snapshot::take(&self.docker, container).await;
         taken.context(format!("cannot take a snapshot of {}", container.name))
     }
 
-    async fn create(
+    async fn restore_snapshot(
         &self,
         snapshot: &Snapshot,
         returned: &mut BTreeMap<String, String>,
@@ -159,29 +162,29 @@ impl Engine for DockerEngine {
         let id = created.context(format!("cannot restore {}", snapshot.container.name))?;
         // Tag the restored container's image before the snapshot's tag is removed. The end of the
         // command retries this and reports any failure.
-        let _ = snapshots::keep_images(&self.docker, &self.project).await;
+        let _ = snapshots::pin_images(&self.docker, &self.project).await;
         Ok(id)
     }
 
-    async fn discard(&self, snapshot: &Snapshot) -> Result<(), Error> {
+    async fn delete_snapshot(&self, snapshot: &Snapshot) -> Result<(), Error> {
         let removed = self.docker.remove_image(&snapshot.image).await;
         removed.context(format!("cannot remove the image {}", snapshot.image))
     }
 
-    async fn occupy(&self, network: &str) -> Result<(Placeholder, Vec<IpAddr>), Error> {
+    async fn start_placeholder(&self, network: &str) -> Result<(Placeholder, Vec<IpAddr>), Error> {
         let started = Placeholder::start(network).await;
         let what = || format!("cannot reserve an IP address in the network {network}");
-        let placeholder = started.map_err(|cause| program_error(&what(), &cause))?;
+        let placeholder = started.map_err(|cause| command_error(&what(), &cause))?;
         let addresses = self.inspect(&placeholder.id).await?.addresses;
         Ok((placeholder, addresses))
     }
 
-    async fn vacate(&self, placeholder: Placeholder) {
+    async fn stop_placeholder(&self, placeholder: Placeholder) {
         placeholder.end().await;
     }
 
     async fn prepare_forwarders(&self) -> Result<(), Error> {
-        image::provide_as(&self.docker, image::FORWARDER_NAME).await
+        image::ensure_exists_as(&self.docker, image::FORWARDER_NAME).await
     }
 
     async fn start_forwarder(&self, forwarder: &Forwarder<'_>) -> Result<LocalContainer, Error> {
@@ -193,19 +196,19 @@ impl Engine for DockerEngine {
         self.inspect(&id).await
     }
 
-    fn change_files(&self, services: &[&str], event: Event) -> Result<(), Error> {
+    fn change_files(&self, services: &[&str], event: DeployPhase) -> Result<(), Error> {
         let Some(root) = &self.sent_to else {
             return Ok(());
         };
-        let changed =
-            Directory::open(root).and_then(|mut directory| directory.follow(event, Some(services)));
+        let changed = ProjectDirectory::open(root)
+            .and_then(|mut directory| directory.apply_phase(event, Some(services)));
         changed.map_err(|error| {
-            program_error("cannot update the bind-mounted files", &error.to_string())
+            command_error("cannot update the bind-mounted files", &error.to_string())
         })
     }
 
-    async fn store(&self, record: &Record) -> Result<(), Error> {
-        let store = Store::open(&self.docker, &self.project).await?;
+    async fn store_record(&self, record: &ReleaseRecord) -> Result<(), Error> {
+        let store = PlacementStore::open(&self.docker, &self.project).await?;
         // No placement is stored, and the command has already warned about that.
         let Some(mut body) = store.body().cloned() else {
             return Ok(());

@@ -8,16 +8,16 @@ use problem::{Code, Error, Problem};
 
 use super::{
     build_context, build_log,
-    effects::{Ending, Engine as _, ONLY_TASK, Progress},
+    effects::{ActionOutcome, Engine as _, ONLY_TASK, Progress},
     engine::DockerEngine,
-    record::Record,
+    record::ReleaseRecord,
     release::Release,
     snapshots,
 };
 use crate::{
     console::Console,
-    engine::{Store, image},
-    errors::program_error,
+    engine::{PlacementStore, image},
+    errors::command_error,
     options::DeployOptions,
     output::{BUILD, PULL},
 };
@@ -27,7 +27,7 @@ use crate::{
 const NO_ATTESTATIONS: &str = "BUILDX_NO_DEFAULT_ATTESTATIONS";
 
 /// Builds and pulls the images, except in a dry run.
-pub async fn provide(
+pub async fn build_and_pull(
     engine: &DockerEngine,
     release: &Release<'_>,
 
@@ -38,25 +38,25 @@ pub async fn provide(
     if options.dry_run {
         return Ok(());
     }
-    console.warn_if_failed(snapshots::keep_images(&engine.docker, &release.project.name).await);
-    let provider = Provider {
+    console.warn_if_failed(snapshots::pin_images(&engine.docker, &release.project.name).await);
+    let provider = ImageProvider {
         engine,
         release,
         progress,
         console,
     };
-    provider.build(&built(release, options)).await?;
+    provider.build(&services_to_build(release, options)).await?;
     provider.pull(options).await
 }
 
-struct Provider<'a> {
+struct ImageProvider<'a> {
     engine: &'a DockerEngine,
     release: &'a Release<'a>,
     progress: &'a dyn Progress,
     console: Console,
 }
 
-impl Provider<'_> {
+impl ImageProvider<'_> {
     async fn build(&self, services: &[&str]) -> Result<(), Error> {
         let private = build_context::prepare(self.engine, self.release.project, services)?;
         self.console
@@ -77,7 +77,7 @@ impl Provider<'_> {
         let outcome = self.run(BUILD, &arguments, services).await;
         // A failed build may have finished some of its images.
         self.console.warn_if_failed(self.record_build(before).await);
-        outcome.map_err(|error| error.problem.coded(Code::BuildFailed).into())
+        outcome.map_err(|error| error.problem.with_code(Code::BuildFailed).into())
     }
 
     /// Records the images that this build superseded, and removes those superseded by earlier
@@ -119,7 +119,7 @@ impl Provider<'_> {
                 .extend(record.previous_images.insert(name.to_owned(), old.id));
         }
         remove_superseded(engine, &mut record).await;
-        engine.store(&record).await
+        engine.store_record(&record).await
     }
 
     /// Whether an image came from a registry. The containerd store gives built images a digest too,
@@ -140,7 +140,7 @@ impl Provider<'_> {
         // Without `--policy=always`, Compose skips existing images that have
         // `pull_policy: missing`.
         const ALWAYS: &[&str] = &["pull", "--policy=always"];
-        let services = pulled(self.engine, self.release, options).await;
+        let services = services_to_pull(self.engine, self.release, options).await;
         let outcome = self
             .run(
                 PULL,
@@ -163,13 +163,17 @@ impl Provider<'_> {
         let tags = stored_record(self.engine).await?.overwritten_tags;
         // The built image can still run, so a failure gets only the warning below.
         if self
-            .run(PULL, ALWAYS, &self.overwritten(&tags).await)
+            .run(
+                PULL,
+                ALWAYS,
+                &self.services_with_overwritten_tags(&tags).await,
+            )
             .await
             .is_err()
         {
-            self.progress.end(ONLY_TASK, Ending::Failed);
+            self.progress.end(ONLY_TASK, ActionOutcome::Failed);
         }
-        for name in self.overwritten(&tags).await {
+        for name in self.services_with_overwritten_tags(&tags).await {
             let what = format!(
                 "{name} keeps the image that was built on this host, because the pull did not replace it"
             );
@@ -181,7 +185,7 @@ impl Provider<'_> {
 
     /// Returns the services that allow a pull and whose tag still points to the locally built image
     /// in `tags`.
-    async fn overwritten(&self, tags: &BTreeMap<String, String>) -> Vec<&str> {
+    async fn services_with_overwritten_tags(&self, tags: &BTreeMap<String, String>) -> Vec<&str> {
         let mut services = Vec::new();
         for name in self
             .release
@@ -223,13 +227,13 @@ impl Provider<'_> {
         }
         let cause = match build_log::run(command, self.progress, self.console).await {
             Ok(status) if status.success() => {
-                self.progress.end(ONLY_TASK, Ending::Done);
+                self.progress.end(ONLY_TASK, ActionOutcome::Done);
                 return Ok(());
             }
             Ok(status) => format!("Compose failed ({status}); see its output above"),
             Err(error) => format!("cannot run Compose: {error}"),
         };
-        Err(program_error(
+        Err(command_error(
             &format!("cannot {action} the images, so nothing was changed"),
             &cause,
         ))
@@ -250,7 +254,7 @@ fn login_hint() -> String {
 }
 
 /// The services whose images are built.
-pub fn built<'a>(release: &Release<'a>, options: &DeployOptions) -> Vec<&'a str> {
+pub fn services_to_build<'a>(release: &Release<'a>, options: &DeployOptions) -> Vec<&'a str> {
     let services = release.services();
     Vec::from_iter(
         services.filter(|name| !options.no_build && release.service(name).build.is_some()),
@@ -258,12 +262,12 @@ pub fn built<'a>(release: &Release<'a>, options: &DeployOptions) -> Vec<&'a str>
 }
 
 /// The services whose images are pulled. Call it after the build, which may make the images of other services.
-pub async fn pulled<'a>(
+pub async fn services_to_pull<'a>(
     engine: &DockerEngine,
     release: &Release<'a>,
     options: &DeployOptions,
 ) -> Vec<&'a str> {
-    let built = built(release, options);
+    let built = services_to_build(release, options);
     let image_of = |name: &str| release.service(name).image.as_deref();
     let (mut pulled, mut if_missing) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
     for name in release.services().filter(|name| release.replicas(name) > 0) {
@@ -301,9 +305,9 @@ pub(super) async fn image_id(
     Some(image.ok()?.id)
 }
 
-async fn stored_record(engine: &DockerEngine) -> Result<Record, Error> {
-    let store = Store::open(&engine.docker, &engine.project).await?;
-    Ok(Record::read(
+async fn stored_record(engine: &DockerEngine) -> Result<ReleaseRecord, Error> {
+    let store = PlacementStore::open(&engine.docker, &engine.project).await?;
+    Ok(ReleaseRecord::read(
         store.body(),
         &snapshots::list(&engine.docker, &engine.project).await?,
     ))
@@ -311,7 +315,7 @@ async fn stored_record(engine: &DockerEngine) -> Result<Record, Error> {
 
 /// Removes superseded images, and forgets the tags that have gone. An image that a container still
 /// uses is tried again after the next build.
-async fn remove_superseded(engine: &DockerEngine, record: &mut Record) {
+async fn remove_superseded(engine: &DockerEngine, record: &mut ReleaseRecord) {
     let docker = &engine.docker;
     for (tag, id) in std::mem::take(&mut record.overwritten_tags) {
         if docker.image(&tag).await.is_ok_and(|image| image.id == id) {

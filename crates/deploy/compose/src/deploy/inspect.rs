@@ -3,12 +3,14 @@
 use problem::Error;
 
 use super::{
-    changes::Changes, effects::Engine as _, engine::DockerEngine, forecast, memory, neighbours,
-    record::Record, release::Release, snapshots,
+    changes::Changes, dry_run, effects::Engine as _, engine::DockerEngine, memory, neighbours,
+    record::ReleaseRecord, release::Release, snapshots,
 };
-use crate::{engine::Store, errors::Context as _, options::DeployOptions, project::LocalContainer};
+use crate::{
+    engine::PlacementStore, errors::Context as _, options::DeployOptions, project::LocalContainer,
+};
 
-pub async fn changes(
+pub async fn collect_changes(
     engine: &DockerEngine,
     release: &Release<'_>,
     options: &DeployOptions,
@@ -16,11 +18,16 @@ pub async fn changes(
     let (docker, containers) = (&engine.docker, release.plan.containers);
     let stored = async {
         let snapshots = snapshots::list(docker, &engine.project).await?;
-        Ok((snapshots, Store::open(docker, &engine.project).await?))
+        Ok((
+            snapshots,
+            PlacementStore::open(docker, &engine.project).await?,
+        ))
     };
-    let (mut changes, (snapshots, store)) =
-        tokio::try_join!(forecast::changes(engine, release, !options.dry_run), stored)?;
-    changes.record = Record::read(store.body(), &snapshots);
+    let (mut changes, (snapshots, store)) = tokio::try_join!(
+        dry_run::predict_changes(engine, release, !options.dry_run),
+        stored
+    )?;
+    changes.record = ReleaseRecord::read(store.body(), &snapshots);
     changes.snapshots = snapshots;
     changes.options = options.clone();
     for container in containers {

@@ -3,15 +3,15 @@
 
 use std::fs;
 
-use super::changes::Memory;
+use super::changes::MemoryUsage;
 use crate::project::LocalContainer;
 
 /// Measures available memory and the use of each service. Does blocking I/O.
-pub(super) fn measure(containers: &[LocalContainer]) -> Memory {
+pub(super) fn measure(containers: &[LocalContainer]) -> MemoryUsage {
     let host = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let mut memory = Memory {
-        available: value(&host, "MemAvailable:"),
-        ..Memory::default()
+    let mut memory = MemoryUsage {
+        available: parse_kib_field(&host, "MemAvailable:"),
+        ..MemoryUsage::default()
     };
     for process in fs::read_dir("/proc").into_iter().flatten().flatten() {
         let read = |file| fs::read_to_string(process.path().join(file)).unwrap_or_default();
@@ -21,7 +21,7 @@ pub(super) fn measure(containers: &[LocalContainer]) -> Memory {
             .find(|container| groups.contains(&container.id))
         {
             let status = read("status");
-            let used = value(&status, "VmRSS:") + value(&status, "VmSwap:");
+            let used = parse_kib_field(&status, "VmRSS:") + parse_kib_field(&status, "VmSwap:");
             *memory.used.entry(container.service.clone()).or_default() += used;
         }
     }
@@ -29,7 +29,7 @@ pub(super) fn measure(containers: &[LocalContainer]) -> Memory {
 }
 
 /// Reads a line such as `VmRSS:  812 kB`; 0 without one.
-fn value(text: &str, title: &str) -> u64 {
+fn parse_kib_field(text: &str, title: &str) -> u64 {
     let rest = text.lines().find_map(|line| line.strip_prefix(title));
     rest.and_then(|rest| rest.split_whitespace().next()?.parse().ok())
         .unwrap_or(0)

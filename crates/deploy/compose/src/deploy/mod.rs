@@ -1,6 +1,6 @@
 //! The logic of `sidecar deploy`, without its flags and output.
 //!
-//! `images` builds and pulls. `inspect` collects the `changes` from a Compose dry run (`forecast`)
+//! `images` builds and pulls. `inspect` collects the `changes` from a Compose dry run (`dry_run`)
 //! and from the containers' `memory` and `neighbours`. `steps` and `batches` turn those into a
 //! plan. `rollout` executes it through the traits in `effects`, and checks a new container against
 //! the `ports` of its predecessor.
@@ -13,10 +13,10 @@ mod batches;
 mod build_context;
 mod build_log;
 pub mod changes;
+mod desired_state;
+pub(crate) mod dry_run;
 pub mod effects;
 pub mod engine;
-pub(crate) mod forecast;
-mod goal;
 pub mod images;
 pub mod inspect;
 pub mod logs;

@@ -8,13 +8,13 @@ use discovery::docker::{compose::SERVICE, project::STAND_IN};
 use docker::{Container, DockerClient, EngineError, Network};
 use ipnet::{IpNet, Ipv4Net};
 
-use super::{changes::SharedNetwork, record::Record, release::Release};
+use super::{changes::SharedNetwork, record::ReleaseRecord, release::Release};
 use crate::engine::forwarder;
 
 pub(super) async fn find(
     docker: &DockerClient,
     release: &Release<'_>,
-    record: &Record,
+    record: &ReleaseRecord,
 ) -> Result<Vec<SharedNetwork>, EngineError> {
     let mut shared = Vec::new();
     let mut running = docker.clone().list().await?.containers;
@@ -39,7 +39,7 @@ pub(super) async fn find(
             }
             let callers = others
                 .iter()
-                .filter(|other| may_keep_address(release, other, service));
+                .filter(|other| may_cache_address(release, other, service));
             let neighbours = Vec::from_iter(callers.map(|other| other.display_name().to_owned()));
             if neighbours.is_empty() {
                 continue;
@@ -82,14 +82,18 @@ fn spare_forwarders(network: &Network, members: &[&Container]) -> usize {
     (free / 2).saturating_sub(forwarders)
 }
 
-pub(crate) fn last_addresses(release: &Release<'_>, record: &Record, service: &str) -> Vec<IpAddr> {
+pub(crate) fn last_addresses(
+    release: &Release<'_>,
+    record: &ReleaseRecord,
+    service: &str,
+) -> Vec<IpAddr> {
     if let Some(pending) = record.pending_addresses.get(service) {
         return pending.clone();
     }
     let running = release.containers(service).filter(|one| one.is_up());
     let present = Vec::from_iter(running.flat_map(|container| container.addresses.clone()));
     match record.addresses.get(service) {
-        Some(recorded) if present.is_empty() && release.keeps_addresses(service) => {
+        Some(recorded) if present.is_empty() && release.records_addresses(service) => {
             recorded.clone()
         }
         _ => present,
@@ -99,7 +103,7 @@ pub(crate) fn last_addresses(release: &Release<'_>, record: &Record, service: &s
 /// Whether the service's last IP addresses are known for certain. If it is down now, a restart
 /// since the last deploy may have changed them, and the lowest free addresses are as good a guess
 /// as the recorded ones.
-fn are_addresses_certain(release: &Release<'_>, record: &Record, service: &str) -> bool {
+fn are_addresses_certain(release: &Release<'_>, record: &ReleaseRecord, service: &str) -> bool {
     let mut containers = release.containers(service);
     release.has_direct_callers(service)
         || record.pending_addresses.contains_key(service)
@@ -108,7 +112,7 @@ fn are_addresses_certain(release: &Release<'_>, record: &Record, service: &str) 
 
 /// Whether the service may have stopped since the last deploy. A container releases its IP address
 /// whenever it stops.
-fn has_been_down(release: &Release<'_>, record: &Record, service: &str) -> bool {
+fn has_been_down(release: &Release<'_>, record: &ReleaseRecord, service: &str) -> bool {
     let mut containers = release.containers(service).peekable();
     if let Some(pending) = record.pending_addresses.get(service) {
         // A neighbour that restarted after the unfinished run has cached a temporary address.
@@ -126,7 +130,7 @@ fn has_been_down(release: &Release<'_>, record: &Record, service: &str) -> bool 
     }
 }
 
-fn may_keep_address(release: &Release<'_>, container: &Container, service: &str) -> bool {
+fn may_cache_address(release: &Release<'_>, container: &Container, service: &str) -> bool {
     let label = |name| container.label(name);
     if label(STAND_IN).is_some() || forwarder::owner(container).is_some() {
         return false;

@@ -7,10 +7,10 @@
 use std::{collections::BTreeSet, net::SocketAddr};
 
 use serde::{Deserialize, Serialize};
-use sys::text::some_of;
+use sys::text::format_list;
 
 /// Start of the kernel's ephemeral port range.
-const FIRST_RANDOM: u16 = 32_768;
+const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
 pub(crate) type Ports = BTreeSet<u16>;
 
@@ -30,7 +30,7 @@ pub(crate) struct PortUse {
 
 /// The ports that a new container must listen on.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Required {
+pub(crate) struct RequiredPorts {
     all: Ports,
     /// At least one of these ports must be open. Used when the history does not show which one
     /// matters.
@@ -41,7 +41,7 @@ pub(crate) struct Required {
 
 impl PortUse {
     /// Returns the ports required of the next release, given its declared and exposed ports.
-    pub(crate) fn required(&self, declared: &Ports, exposed: &Ports) -> Required {
+    pub(crate) fn required(&self, declared: &Ports, exposed: &Ports) -> RequiredPorts {
         let exposed = declared | exposed;
         if self.open.is_empty() {
             let one_of = if declared.is_empty() {
@@ -49,9 +49,9 @@ impl PortUse {
             } else {
                 exposed
             };
-            return Required {
+            return RequiredPorts {
                 one_of,
-                ..Required::default()
+                ..RequiredPorts::default()
             };
         }
         let dropped = &(&self.declared - declared) | &(&self.exposed - &exposed);
@@ -67,14 +67,18 @@ impl PortUse {
         };
         let one_of = if kept != self.open || all != used {
             &added | &(&used - &all)
-        } else if all.is_empty() && kept.first().is_some_and(|port| *port < FIRST_RANDOM) {
+        } else if all.is_empty()
+            && kept
+                .first()
+                .is_some_and(|port| *port < FIRST_EPHEMERAL_PORT)
+        {
             // It is unknown which port matters: the record of calls may have been lost in a
             // restart.
             &added | &kept
         } else {
             Ports::new()
         };
-        Required {
+        RequiredPorts {
             all,
             one_of,
             any: !kept.is_empty() || !self.called.is_empty(),
@@ -82,24 +86,24 @@ impl PortUse {
     }
 }
 
-impl Required {
-    pub(crate) fn is_nothing(&self) -> bool {
+impl RequiredPorts {
+    pub(crate) fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
     /// Describes how `listeners` fail the requirement, or returns `None` if they meet it.
     pub(crate) fn mismatch(&self, listeners: &[SocketAddr]) -> Option<String> {
-        let open = open(listeners);
+        let open = reachable_ports(listeners);
         let missing = &self.all - &open;
         let (wanted, expectation) = if !missing.is_empty() {
             (
                 &missing,
-                format!("the old container listened on {}", list(&missing)),
+                format!("the old container listened on {}", format_ports(&missing)),
             )
         } else if !self.one_of.is_empty() && self.one_of.is_disjoint(&open) {
             (
                 &self.one_of,
-                format!("it is expected to listen on {}", list(&self.one_of)),
+                format!("it is expected to listen on {}", format_ports(&self.one_of)),
             )
         } else if self.any && open.is_empty() {
             return Some("it does not listen on any port, unlike the old container".to_owned());
@@ -117,14 +121,14 @@ impl Required {
                          listen on 0.0.0.0"
                     )
                 }
-                None => format!("it {}, but {expectation}", listening(&open)),
+                None => format!("it {}, but {expectation}", describe_listening(&open)),
             },
         )
     }
 }
 
 /// Returns the listening ports that are not bound to a loopback address.
-pub(crate) fn open(listeners: &[SocketAddr]) -> Ports {
+pub(crate) fn reachable_ports(listeners: &[SocketAddr]) -> Ports {
     let reachable = listeners
         .iter()
         .filter(|listener| !listener.ip().to_canonical().is_loopback());
@@ -132,17 +136,17 @@ pub(crate) fn open(listeners: &[SocketAddr]) -> Ports {
 }
 
 /// Completes a sentence about a container with these open ports.
-pub(crate) fn listening(open: &Ports) -> String {
+pub(crate) fn describe_listening(open: &Ports) -> String {
     if open.is_empty() {
         return "does not listen on any port".to_owned();
     }
-    format!("listens on {}", list(open))
+    format!("listens on {}", format_ports(open))
 }
 
-pub(crate) fn list(ports: &Ports) -> String {
+pub(crate) fn format_ports(ports: &Ports) -> String {
     match ports.len() {
-        1 => format!("port {}", some_of(ports)),
-        _ => format!("ports {}", some_of(ports)),
+        1 => format!("port {}", format_list(ports)),
+        _ => format!("ports {}", format_list(ports)),
     }
 }
 

@@ -5,7 +5,7 @@ use std::{
     net::IpAddr,
 };
 
-use discovery::docker::choice::ChoiceBody;
+use discovery::docker::placement::PlacementBody;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -14,7 +14,7 @@ use super::{ports::PortUse, snapshots::Snapshot};
 /// Per-service state that one deploy leaves for the next.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Record {
+pub struct ReleaseRecord {
     /// The ports of each service's last working release. The next release is checked against them,
     /// even if no old container is left.
     pub(crate) ports: BTreeMap<String, PortUse>,
@@ -42,10 +42,10 @@ pub struct Record {
     pub(crate) overwritten_tags: BTreeMap<String, String>,
 }
 
-impl Record {
+impl ReleaseRecord {
     /// Reads the stored record, or rebuilds it from snapshots. Only snapshots exist after version
     /// 0.5.0 or a volume prune.
-    pub(crate) fn read(body: Option<&ChoiceBody>, snapshots: &[Snapshot]) -> Self {
+    pub(crate) fn read(body: Option<&PlacementBody>, snapshots: &[Snapshot]) -> Self {
         if let Some(record) =
             body.and_then(|body| sys::json::decode(&body.releases.to_string()).ok())
         {
@@ -62,7 +62,7 @@ impl Record {
         record
     }
 
-    pub(super) fn write_to(&self, body: &mut ChoiceBody) {
+    pub(super) fn write_to(&self, body: &mut PlacementBody) {
         body.releases = json!(self);
         body.portless = self
             .ports

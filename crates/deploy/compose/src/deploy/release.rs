@@ -6,7 +6,7 @@ use api_types::{Instance, Transport};
 use catalog::Protocol;
 use discovery::docker::project::STAND_IN;
 use docker::HealthState;
-use sys::text::{counted, some_of};
+use sys::text::{format_list, pluralize};
 
 use super::{
     ports::{self, Ports},
@@ -82,11 +82,11 @@ pub fn services_of(containers: &[LocalContainer]) -> String {
         .iter()
         .map(|container| container.service.as_str())
         .collect();
-    some_of(services)
+    format_list(services)
 }
 
 /// Like [`Release::subject`], for a step on these containers.
-pub(super) fn subject_of(containers: &[LocalContainer]) -> String {
+pub(super) fn progress_label_of(containers: &[LocalContainer]) -> String {
     let services = |are_stand_ins| {
         let own = containers
             .iter()
@@ -100,12 +100,12 @@ pub(super) fn subject_of(containers: &[LocalContainer]) -> String {
 
 fn subject(services: &[&str], stand_ins: usize) -> String {
     let mut names = Vec::from_iter(services.iter().map(ToString::to_string));
-    names.extend((stand_ins > 0).then(|| counted(stand_ins, output::STAND_IN)));
+    names.extend((stand_ins > 0).then(|| pluralize(stand_ins, output::STAND_IN)));
     names.join(", ")
 }
 
 pub(super) fn names_of(containers: &[LocalContainer]) -> String {
-    some_of(containers.iter().map(|container| &container.name))
+    format_list(containers.iter().map(|container| &container.name))
 }
 
 impl<'a> Release<'a> {
@@ -142,7 +142,7 @@ impl<'a> Release<'a> {
 
     /// The service that waits for the lock of a job.
     pub fn lock_of(&self, job: &str) -> Option<String> {
-        self.plan.takes_lock(job).then(|| self.plan.lock_of(job))
+        self.plan.takes_lock(job).then(|| self.plan.lock_name(job))
     }
 
     /// Whether the service's containers are announced to the cluster as instances.
@@ -160,7 +160,7 @@ impl<'a> Release<'a> {
     }
 
     /// Whether the service's IP addresses are recorded, in case it is down at the next deploy.
-    pub(super) fn keeps_addresses(&self, name: &str) -> bool {
+    pub(super) fn records_addresses(&self, name: &str) -> bool {
         self.has_direct_callers(name) || (self.plan.local.contains(name) && !self.is_job(name))
     }
 
@@ -194,7 +194,7 @@ impl<'a> Release<'a> {
     }
 
     /// The services that stop first in these steps.
-    pub fn stops(&self, steps: &[Step<'_>]) -> Vec<StopFirst> {
+    pub fn stop_first_services(&self, steps: &[Step<'_>]) -> Vec<StopFirst> {
         let replacements = steps.iter().flat_map(|step| match step {
             Step::Replace(together) => &together[..],
             _ => &[],
@@ -227,7 +227,7 @@ impl<'a> Release<'a> {
 
     /// Returns the cluster-wide name of a service, even one that was removed from the project.
     pub fn qualified(&self, name: &str) -> String {
-        self.plan.project.qualified(name)
+        self.plan.project.qualified_name(name)
     }
 
     /// How long the service's open calls may take to finish.
@@ -255,7 +255,7 @@ impl<'a> Release<'a> {
         listeners: Option<&Vec<SocketAddr>>,
     ) -> Ports {
         if let Some(listeners) = listeners {
-            return ports::open(listeners);
+            return ports::reachable_ports(listeners);
         }
         let Some(instance) = self.instance(container) else {
             return Ports::new();

@@ -6,13 +6,13 @@ use sys::text::values::parse_duration;
 
 use crate::project::{
     ComposeService,
-    sections::{Condition, FailureAction, Order},
+    sections::{Condition, FailureAction, UpdateOrder},
 };
 
 /// Docker's default for `stop_grace_period`.
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Swarm's default for `update_config.monitor`.
-const MONITOR: Duration = Duration::from_secs(5);
+const DEFAULT_MONITOR_PERIOD: Duration = Duration::from_secs(5);
 
 impl ComposeService {
     /// Number of containers to replace at a time.
@@ -26,7 +26,9 @@ impl ComposeService {
     /// Time for which a new container has to stay healthy.
     pub(super) fn monitor(&self) -> Duration {
         let monitor = self.deploy.update_config.monitor.as_deref();
-        monitor.and_then(parse_duration).unwrap_or(MONITOR)
+        monitor
+            .and_then(parse_duration)
+            .unwrap_or(DEFAULT_MONITOR_PERIOD)
     }
 
     /// How long the service's open calls may take to finish (`stop_grace_period`).
@@ -44,7 +46,7 @@ impl ComposeService {
         healthy.map(|(name, _)| name.as_str())
     }
 
-    pub(super) fn order(&self) -> Order {
+    pub(super) fn order(&self) -> UpdateOrder {
         self.deploy.update_config.order
     }
 
@@ -66,7 +68,7 @@ impl ComposeService {
     }
 
     /// Returns the reason, if any, why new containers cannot run alongside `old` existing ones.
-    pub(super) fn obstacle(&self, old: usize) -> Option<&'static str> {
+    pub(super) fn start_first_blocker(&self, old: usize) -> Option<&'static str> {
         let has_fixed_address = self
             .networks
             .values()

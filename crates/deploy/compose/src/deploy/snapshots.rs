@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, path::Path};
 
 use api_types::selection::short_id;
 use discovery::docker::project::SNAPSHOT;
-use docker::{Description, DockerClient, EngineError, Filter};
+use docker::{ContainerInspect, DockerClient, EngineError, Filter};
 use problem::Error;
 use serde_json::{Value, json};
 
@@ -24,7 +24,7 @@ use crate::{
 /// Name prefix of snapshot images.
 const REPOSITORY: &str = "sidecar-previous";
 /// Repository of the tags that protect images from deletion. Each tag is a container ID.
-const KEPT: &str = "sidecar-in-use";
+const IN_USE_REPOSITORY: &str = "sidecar-in-use";
 
 /// A saved container: an image of its files, and its settings.
 #[derive(Debug, Clone, Default)]
@@ -52,14 +52,17 @@ pub(super) async fn list(docker: &DockerClient, project: &str) -> Result<Vec<Sna
 }
 
 /// Tags the images of a project's containers, so that the containerd store does not delete them.
-pub async fn keep_images(docker: &DockerClient, project: &str) -> Result<(), Error> {
+pub async fn pin_images(docker: &DockerClient, project: &str) -> Result<(), Error> {
     let what = "cannot tag the images of the running containers for a rollback";
     if !docker.info().await.context(what)?.has_containerd_store() {
         return Ok(());
     }
     let containers = engine::containers(docker, project).await?;
     for container in containers.iter().filter(|container| !container.is_stand_in) {
-        match docker.tag(&container.image_id, KEPT, &container.id).await {
+        match docker
+            .tag(&container.image_id, IN_USE_REPOSITORY, &container.id)
+            .await
+        {
             // The image is already gone, which only matters if a snapshot is needed.
             Err(EngineError::NotFound { .. }) => {}
             tagged => tagged.context(what)?,
@@ -68,17 +71,20 @@ pub async fn keep_images(docker: &DockerClient, project: &str) -> Result<(), Err
     Ok(())
 }
 
-/// Removes the tags that [`keep_images`] added for containers that no longer exist, in all
+/// Removes the tags that [`pin_images`] added for containers that no longer exist, in all
 /// projects, unless they have a snapshot.
-pub async fn release_images(docker: &DockerClient) -> Result<(), Error> {
+pub async fn unpin_images(docker: &DockerClient) -> Result<(), Error> {
     let what = "cannot untag the images of removed containers";
     let pattern = format!("{REPOSITORY}/*");
     let names = docker
-        .image_names(&[Filter::Reference(KEPT), Filter::Reference(&pattern)])
+        .image_names(&[
+            Filter::Reference(IN_USE_REPOSITORY),
+            Filter::Reference(&pattern),
+        ])
         .await
         .context(what)?;
     for name in &names {
-        if let Some((KEPT, id)) = name.split_once(':')
+        if let Some((IN_USE_REPOSITORY, id)) = name.split_once(':')
             && !names
                 .iter()
                 .any(|other| other.starts_with(&format!("{REPOSITORY}/{id}")))
@@ -92,7 +98,7 @@ pub async fn release_images(docker: &DockerClient) -> Result<(), Error> {
 
 impl Snapshot {
     fn parse(image: &str, label: &str) -> serde_json::Result<Self> {
-        let container: Description = serde_json::from_slice(label.as_bytes())?;
+        let container: ContainerInspect = serde_json::from_slice(label.as_bytes())?;
         Ok(Self {
             container: LocalContainer::new("", &container),
             image: image.to_owned(),
@@ -105,9 +111,9 @@ impl Snapshot {
         container: &LocalContainer,
     ) -> Result<Self, EngineError> {
         let id = &container.id;
-        let label = docker.document(id).await?.to_string();
+        let label = docker.inspect_raw(id).await?.to_string();
         // The tag is the version that the cluster shows.
-        let tag = container.version();
+        let tag = container.image_tag();
         let tag = if tag.is_empty() { "latest" } else { tag };
         let repository = format!("{REPOSITORY}/{id}");
         let snapshot = Self::parse(&format!("{repository}:{tag}"), &label)?;
@@ -126,13 +132,13 @@ impl Snapshot {
         }
     }
 
-    /// See [`Engine::create`](super::effects::Engine::create).
+    /// See [`Engine::restore_snapshot`](super::effects::Engine::restore_snapshot).
     pub(super) async fn create(
         &self,
         docker: &DockerClient,
         returned: &mut BTreeMap<String, String>,
     ) -> Result<String, EngineError> {
-        let (settings, further_networks) = self.settings(returned);
+        let (settings, further_networks) = self.create_request(returned);
         let id = docker.create(&self.container.name, settings).await?;
         for (network, endpoint) in further_networks {
             docker.connect(&id, &network, &endpoint).await?;
@@ -168,7 +174,7 @@ impl Snapshot {
 
     /// Returns the body of the create request, and the additional networks to connect afterwards:
     /// Docker before 25 accepts only one network at creation.
-    fn settings(&self, returned: &BTreeMap<String, String>) -> (Value, Vec<(String, Value)>) {
+    fn create_request(&self, returned: &BTreeMap<String, String>) -> (Value, Vec<(String, Value)>) {
         let described = &self.description;
         let short_id = self.container.id.as_str();
         let mut host_settings = described["HostConfig"].to_string();
@@ -219,10 +225,10 @@ mod tests {
 
     #[test]
     fn snapshots_of_released_versions_give_their_container() {
-        for (release, labels) in sys::released::files("snapshot-labels.json") {
+        for (release, labels) in sys::release_fixtures::files("snapshot-labels.json") {
             let labels: Value = serde_json::from_str(&labels).unwrap();
             let snapshot = Snapshot::parse("saved", labels[SNAPSHOT].as_str().unwrap()).unwrap();
-            let (settings, _) = snapshot.settings(&BTreeMap::new());
+            let (settings, _) = snapshot.create_request(&BTreeMap::new());
             assert_eq!(
                 [
                     &*snapshot.container.service,

@@ -8,7 +8,7 @@ impl<'a> Release<'a> {
     /// or the service behind an ingress.
     pub fn owner(&self, name: &str) -> Option<&'a str> {
         let mut here = self.plan.local.iter().chain(&self.plan.tools).copied();
-        here.find(|owner| *owner == name || self.plan.ingress_of(owner) == name)
+        here.find(|owner| *owner == name || self.plan.ingress_name(owner) == name)
     }
 
     /// Keeps only those steps of a service that belong to the stage.

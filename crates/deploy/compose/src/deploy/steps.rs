@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     options::StageKind,
-    project::{FILES_LABEL, LocalContainer, mount::Persistence, sections::Order},
+    project::{FILES_LABEL, LocalContainer, mount::Persistence, sections::UpdateOrder},
 };
 
 impl<'a> Release<'a> {
@@ -50,18 +50,18 @@ impl<'a> Release<'a> {
         // `sidecar up` decides on the jobs of a stage.
         let are_due = has_changes
             || changes.stage.is_some()
-            || jobs.iter().any(|job| self.is_due(job, changes));
+            || jobs.iter().any(|job| self.must_run_job(job, changes));
         if are_due && !changes.options.no_jobs {
             actions.extend(jobs.into_iter().map(|job| (job, vec![Step::Job(job)])));
         }
         let (mut first, mut last) = self.orphan_removals(changes);
         let Some(stage) = &changes.stage else {
-            return [first, batches::arrange(self, changes, actions), last].concat();
+            return [first, batches::order_steps(self, changes, actions), last].concat();
         };
         for (name, steps) in &mut actions {
             self.restrict(stage, name, steps);
         }
-        let mut steps = batches::arrange(self, changes, actions);
+        let mut steps = batches::order_steps(self, changes, actions);
         steps.retain(|step| stage.kind != StageKind::Start || !matches!(step, Step::Check(_)));
         self.restrict_orphans(stage, &steps, &mut first, &mut last);
         [first, steps, last].concat()
@@ -107,7 +107,7 @@ impl<'a> Release<'a> {
 
     /// Whether a job has to run although no other service changes. The files that it mounts may have changed unseen, unless
     /// a label has their checksum.
-    fn is_due(&self, job: &'a str, changes: &Changes) -> bool {
+    fn must_run_job(&self, job: &'a str, changes: &Changes) -> bool {
         let has_succeeded = |container: &LocalContainer| {
             container.has_succeeded()
                 && !changes.outdated.contains(&container.id)
@@ -137,7 +137,7 @@ impl<'a> Release<'a> {
         let is_outdated = |container: &LocalContainer| changes.outdated.contains(&container.id);
         // For example, a failed migration that keeps restarting. Unlike the successor of a working
         // container, its successor may exit.
-        let never_worked = self.plan.project.may_end(name)
+        let never_worked = self.plan.project.may_exit(name)
             && changes
                 .record
                 .unfinished
@@ -170,7 +170,7 @@ impl<'a> Release<'a> {
             && self.is_local(name)
             && !current
                 .iter()
-                .all(|container| self.is_well(container, changes))
+                .all(|container| self.is_passed_and_healthy(container, changes))
         {
             steps.push(Step::Check(vec![name]));
         }
@@ -178,13 +178,13 @@ impl<'a> Release<'a> {
     }
 
     /// Whether a container has passed its release, and was healthy or drained at the beginning of the run.
-    fn is_well(&self, container: &LocalContainer, changes: &Changes) -> bool {
+    fn is_passed_and_healthy(&self, container: &LocalContainer, changes: &Changes) -> bool {
         let name = &container.service;
         let is_unchecked = changes.record.is_portless(name) && !self.has_own_check(container);
         let is_in_order =
             |instance: &Instance| instance.is_alive() || instance.is_draining() || is_unchecked;
         let is_instance = self.is_announced(name) && container.has_labels;
-        container.health.is_good()
+        container.health.is_passing()
             && container.status != ContainerState::Paused
             && !changes.record.unfinished.contains_key(name)
             && (!is_instance || self.instance(container).is_some_and(is_in_order))
@@ -207,17 +207,17 @@ impl<'a> Release<'a> {
         let old = self
             .containers(name)
             .filter(|container| container.is_up() && changes.outdated.contains(&container.id));
-        let reason = match (service.order(), service.obstacle(old.count())) {
+        let reason = match (service.order(), service.start_first_blocker(old.count())) {
             // Only Compose's own recreation passes an anonymous volume on to the new container.
             _ if self.is_stateful(name) && self.has_anonymous_volume(name) => "it is stateful",
-            (Order::StopFirst, _) => "its update_config has `order: stop-first`",
-            (Order::Unstated, _) if service.is_stateful() => "it is stateful",
+            (UpdateOrder::StopFirst, _) => "its update_config has `order: stop-first`",
+            (UpdateOrder::Unstated, _) if service.is_stateful() => "it is stateful",
             // Also with `SidecarData=false`, two servers must not write to one mount source.
-            (Order::Unstated, _) if self.plan.persistence(name) != Persistence::Stateless => {
+            (UpdateOrder::Unstated, _) if self.plan.persistence(name) != Persistence::Stateless => {
                 "it has a writable mount"
             }
             (_, Some(obstacle)) => obstacle,
-            (Order::StartFirst, None) => return Strategy::StartFirst,
+            (UpdateOrder::StartFirst, None) => return Strategy::StartFirst,
             _ if self.has_direct_callers(name) => {
                 "clients connect to it directly, so it must keep its IP address"
             }
@@ -248,7 +248,7 @@ impl<'a> Release<'a> {
         let (ingress, _) = self
             .project
             .services
-            .get_key_value(&self.plan.ingress_of(name))?;
+            .get_key_value(&self.plan.ingress_name(name))?;
         Some(ingress)
     }
 
@@ -310,7 +310,7 @@ impl<'a> Release<'a> {
     }
 
     /// The services that run here and on no other host, and that the new placement leaves out.
-    pub fn abandoned(&self) -> Vec<&'a str> {
+    pub fn abandoned_services(&self) -> Vec<&'a str> {
         let (plan, names) = (self.plan, self.plan.names());
         let is_abandoned = |name: &&'a str| {
             plan.previous.services.contains(*name)
@@ -318,7 +318,7 @@ impl<'a> Release<'a> {
                 && self
                     .containers(name)
                     .any(|container| container.is_up() && !container.is_stand_in)
-                && !plan.elsewhere(name).any(Instance::is_alive)
+                && !plan.remote_instances(name).any(Instance::is_alive)
         };
         names.map(String::as_str).filter(is_abandoned).collect()
     }

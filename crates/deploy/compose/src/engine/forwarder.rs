@@ -5,7 +5,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use discovery::docker::project::FORWARDER;
-use docker::{Container, Description, DockerClient, EngineError, Filter};
+use docker::{Container, ContainerInspect, DockerClient, EngineError, Filter};
 use problem::Error;
 use serde_json::json;
 
@@ -30,7 +30,7 @@ impl Forwarder<'_> {
         docker: &DockerClient,
         project: &str,
     ) -> Result<String, EngineError> {
-        let mut command = vec![image::PROGRAM.to_owned(), FORWARDER_COMMAND.to_owned()];
+        let mut command = vec![image::BINARY_PATH.to_owned(), FORWARDER_COMMAND.to_owned()];
         command.extend(self.targets.iter().map(ToString::to_string));
         command.extend(self.ports.iter().map(ToString::to_string));
         let settings = json!({
@@ -72,7 +72,10 @@ fn parse_label(value: &str) -> Option<(&str, &str)> {
     value.split_once('/')
 }
 
-pub async fn of_project(docker: &DockerClient, project: &str) -> Result<Vec<Description>, Error> {
+pub async fn list_for_project(
+    docker: &DockerClient,
+    project: &str,
+) -> Result<Vec<ContainerInspect>, Error> {
     let mut all = describe_all(docker, &[Filter::Label(FORWARDER)]).await?;
     all.retain(|container| {
         container

@@ -5,12 +5,12 @@
 
 use std::{collections::BTreeSet, fs, io, time::SystemTime};
 
-use docker::{DockerClient, EngineError, within};
+use docker::{DockerClient, EngineError, with_timeout};
 use problem::Error;
 
 use crate::{
-    errors::{cause_of, program_error},
-    programs::process::{CommandLine, TIMEOUT, run},
+    compose_cli::process::{CommandLine, TIMEOUT, run},
+    errors::{command_error, describe_engine_error},
 };
 
 /// The image of new stand-ins. It is in no registry, and Compose's error only quotes the image
@@ -24,39 +24,39 @@ pub const NAME: &str = "sidecar-stand-in-never-pull:made-by-sidecar-compose-2";
 /// command.
 pub(crate) const FORWARDER_NAME: &str = "sidecar-forwarder:1";
 /// Path of the sidecar binary in the stand-in and forwarder images.
-pub(crate) const PROGRAM: &str = "/sidecar";
+pub(crate) const BINARY_PATH: &str = "/sidecar";
 const TAR_BLOCK_BYTES: usize = 512;
 
 /// Creates the stand-in image, unless it exists.
-pub async fn provide(docker: &DockerClient) -> Result<(), Error> {
-    provide_as(docker, NAME).await
+pub async fn ensure_exists(docker: &DockerClient) -> Result<(), Error> {
+    ensure_exists_as(docker, NAME).await
 }
 
 /// Creates an image with this name, unless it exists.
 ///
 /// Docker syncs a tag to disk, but not the image's files. So the image is tagged only after the
 /// files are synced.
-pub(crate) async fn provide_as(docker: &DockerClient, name: &str) -> Result<(), Error> {
+pub(crate) async fn ensure_exists_as(docker: &DockerClient, name: &str) -> Result<(), Error> {
     if docker.image(name).await.is_ok() {
         return Ok(());
     }
-    let fail = |cause: String| program_error(&format!("cannot create the image {name}"), &cause);
+    let fail = |cause: String| command_error(&format!("cannot create the image {name}"), &cause);
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let draft = format!("{name}-unfinished-{}", now.as_nanos());
     let archive = archive(&draft).map_err(|error| fail(error.to_string()))?;
     let import = docker.import(&draft, "ENV LD_LIBRARY_PATH=/lib", archive);
-    within(TIMEOUT, import)
+    with_timeout(TIMEOUT, import)
         .await
-        .map_err(|error| fail(cause_of(&error)))?;
+        .map_err(|error| fail(describe_engine_error(&error)))?;
     // Only root could find Docker's file systems, so sync all of them. An unrelated one may hang,
     // so use a child process and ignore failure.
     let _ = run(&CommandLine::new(&["sync"]), &[]).await;
-    within(TIMEOUT, finish(docker, &draft, name))
+    with_timeout(TIMEOUT, tag_draft(docker, &draft, name))
         .await
-        .map_err(|error| fail(cause_of(&error)))
+        .map_err(|error| fail(describe_engine_error(&error)))
 }
 
-async fn finish(docker: &DockerClient, draft: &str, name: &str) -> Result<(), EngineError> {
+async fn tag_draft(docker: &DockerClient, draft: &str, name: &str) -> Result<(), EngineError> {
     // Another project's deploy may have created the image first, and may already run containers
     // from it.
     if docker.image(name).await.is_err() {
@@ -70,8 +70,12 @@ fn archive(draft: &str) -> io::Result<Vec<u8>> {
     let mut archive = Vec::new();
     // Make the archive unique. Docker would reuse the files of an identical one, which a power
     // failure may have truncated.
-    append(&mut archive, "draft", draft.as_bytes());
-    append(&mut archive, &PROGRAM[1..], &fs::read("/proc/self/exe")?);
+    append_tar_entry(&mut archive, "draft", draft.as_bytes());
+    append_tar_entry(
+        &mut archive,
+        &BINARY_PATH[1..],
+        &fs::read("/proc/self/exe")?,
+    );
     // Include the shared libraries: a binary from `cargo install` is dynamically linked.
     let mappings = fs::read_to_string("/proc/self/maps")?;
     let paths = mappings
@@ -85,9 +89,9 @@ fn archive(draft: &str) -> io::Result<Vec<u8>> {
             continue;
         };
         let library = fs::read(path)?;
-        append(&mut archive, &format!("lib/{name}"), &library);
+        append_tar_entry(&mut archive, &format!("lib/{name}"), &library);
         if name.starts_with("ld-") {
-            append(&mut archive, &format!("lib64/{name}"), &library);
+            append_tar_entry(&mut archive, &format!("lib64/{name}"), &library);
         }
     }
     archive.extend([0; 2 * TAR_BLOCK_BYTES]);
@@ -95,7 +99,7 @@ fn archive(draft: &str) -> io::Result<Vec<u8>> {
 }
 
 /// Appends a root-owned executable file, in the original (V7) tar format.
-fn append(archive: &mut Vec<u8>, path: &str, content: &[u8]) {
+fn append_tar_entry(archive: &mut Vec<u8>, path: &str, content: &[u8]) {
     // Header fields: name, mode, uid, gid, size and mtime. The checksum follows, computed with its
     // own field as spaces.
     let fields = format!(

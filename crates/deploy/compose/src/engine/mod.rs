@@ -11,24 +11,24 @@ use std::{net::SocketAddr, path::Path};
 
 use api_types::StandInDirectory;
 use discovery::docker::compose::{PROJECT, SERVICE};
-use docker::{Container, Description, DockerClient, Filter, Volume};
+use docker::{Container, ContainerInspect, DockerClient, Filter, Volume};
 use net::container_sockets::ContainerProcess;
 use problem::{Error, Problem};
 
-pub use self::store::Store;
+pub use self::store::PlacementStore;
 use crate::{
+    compose_cli::process::TIMEOUT,
     errors::Context as _,
-    programs::process::TIMEOUT,
     project::{ComposeService, LocalContainer, Project},
 };
 
 /// Leaves out the containers of `docker compose run`.
-const NO_ONE_OFF: Filter<'_> = Filter::Label(OF_UP);
-const OF_UP: &str = "com.docker.compose.oneoff=False";
+const NO_ONE_OFF: Filter<'_> = Filter::Label(NOT_ONE_OFF_LABEL);
+const NOT_ONE_OFF_LABEL: &str = "com.docker.compose.oneoff=False";
 
 /// Returns the client for all requests of one command.
 pub fn docker() -> DockerClient {
-    DockerClient::of_command_line(TIMEOUT)
+    DockerClient::via_cli(TIMEOUT)
 }
 
 /// Returns the `NAME=value` label that Compose puts on all resources of a project.
@@ -38,7 +38,7 @@ pub fn project_label(project: &str) -> String {
 
 /// Lists the containers of all projects, with one request.
 pub async fn list_all(docker: &DockerClient) -> Result<Vec<Container>, Error> {
-    let listed = docker.list_labelled(OF_UP).await;
+    let listed = docker.list_labelled(NOT_ONE_OFF_LABEL).await;
     listed.context("cannot list the containers")
 }
 
@@ -159,7 +159,7 @@ pub async fn host_path(
 pub async fn describe_all(
     docker: &DockerClient,
     filters: &[Filter<'_>],
-) -> Result<Vec<Description>, Error> {
+) -> Result<Vec<ContainerInspect>, Error> {
     let described = docker.describe_all(filters).await;
     described.context("cannot list the containers")
 }

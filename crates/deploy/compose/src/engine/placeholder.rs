@@ -1,14 +1,14 @@
 //! A container that reserves an IP address. It exits when its stdin closes, so a killed command
 //! leaves none behind.
 
-use sys::programs::program_output::{complaint, piped};
+use sys::subprocess::program_output::{failure_message, piped_command};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader},
     process::Child,
     time::timeout,
 };
 
-use crate::{engine::image, programs::process::TIMEOUT, stand_in::PLACEHOLDER_COMMAND};
+use crate::{compose_cli::process::TIMEOUT, engine::image, stand_in::PLACEHOLDER_COMMAND};
 
 /// Maximum length of the line with the container's host name, which is its short ID.
 const ID_BYTES_MAX: u64 = 128;
@@ -23,7 +23,7 @@ pub struct Placeholder {
 impl Placeholder {
     /// Starts a placeholder in `network`, and waits until it runs.
     pub(crate) async fn start(network: &str) -> Result<Self, String> {
-        let mut command = piped(&[
+        let mut command = piped_command(&[
             "docker",
             "run",
             "--rm",
@@ -35,7 +35,7 @@ impl Placeholder {
             "--network",
             network,
             image::NAME,
-            image::PROGRAM,
+            image::BINARY_PATH,
             PLACEHOLDER_COMMAND,
         ]);
         // Shield the placeholder from Ctrl-C, because the rollback still needs it.
@@ -49,7 +49,7 @@ impl Placeholder {
             }
             let id = line.trim().to_owned();
             if id.is_empty() {
-                let reason = complaint("docker", &client.wait_with_output().await?);
+                let reason = failure_message("docker", &client.wait_with_output().await?);
                 return Err(std::io::Error::other(reason.unwrap_or_default()));
             }
             Ok(Self { id, client })

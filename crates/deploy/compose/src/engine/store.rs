@@ -1,45 +1,46 @@
 //! Stores a host's placement in Docker volume labels, so that it outlives the project directory.
-//! `discovery::docker::choice` defines the format.
+//! `discovery::docker::placement` defines the format.
 //!
 //! Storing a placement changes no container.
 
 use std::{collections::BTreeSet, path::Path};
 
-use discovery::docker::choice::{
-    ChoiceBody, ChoiceHead, DataService, LABEL, Peer, StoredChoice, VERSION, VOLUME_PREFIX,
+use discovery::docker::placement::{
+    DataService, LABEL, Peer, PlacementBody, PlacementHeader, StoredPlacement, VERSION,
+    VOLUME_PREFIX,
 };
-use docker::{DockerClient, Filter, within};
+use docker::{DockerClient, Filter, with_timeout};
 use problem::Error;
 use serde::Deserialize as _;
 use serde_json::json;
 
 use super::list_volumes;
 use crate::{
-    errors::{Context as _, program_error},
+    compose_cli::process::TIMEOUT,
+    errors::{Context as _, command_error},
     plan::{Placement, Plan, links::called_stand_in},
-    programs::process::TIMEOUT,
     project::{LocalContainer, MountSource, Project, SavedContainer},
 };
 
 /// The volumes with placements for one project.
 #[derive(Debug)]
-pub struct Store {
+pub struct PlacementStore {
     docker: DockerClient,
     volumes: Vec<String>,
-    latest: Option<StoredChoice>,
+    latest: Option<StoredPlacement>,
 }
 
-impl Store {
+impl PlacementStore {
     pub async fn open(docker: &DockerClient, project: &str) -> Result<Self, Error> {
         let mut described = list_volumes(docker, &[Filter::Label(LABEL)]).await?;
         described.retain(|volume| {
-            StoredChoice::of_volume(volume)
+            StoredPlacement::from_volume(volume)
                 .is_some_and(|placement| placement.head.project == project)
         });
         Ok(Self {
             docker: docker.clone(),
             volumes: described.iter().map(|volume| volume.name.clone()).collect(),
-            latest: StoredChoice::latest(&described).remove(project),
+            latest: StoredPlacement::latest(&described).remove(project),
         })
     }
 
@@ -50,7 +51,7 @@ impl Store {
     /// Returns the stored placement. A newer format version is an error, so that it is never
     /// overwritten.
     pub fn placement(&self) -> Result<Option<Placement>, Error> {
-        let Some(StoredChoice { head, body }) = &self.latest else {
+        let Some(StoredPlacement { head, body }) = &self.latest else {
             return Ok(None);
         };
         let unreadable = || {
@@ -63,14 +64,14 @@ impl Store {
                  `sidecar compose --off` on it to start over",
                 head.version
             );
-            program_error(&what, &cause)
+            command_error(&what, &cause)
         };
         let body = body.as_ref().ok_or_else(unreadable)?;
         let placement = Placement::deserialize(&body.decisions);
         placement.map(Some).map_err(|_| unreadable())
     }
 
-    pub(crate) fn body(&self) -> Option<&ChoiceBody> {
+    pub(crate) fn body(&self) -> Option<&PlacementBody> {
         self.latest.as_ref()?.body.as_ref()
     }
 
@@ -81,12 +82,12 @@ impl Store {
     }
 
     /// Whether the placement of a plan is stored already.
-    pub(crate) fn has(&self, plan: &Plan<'_>) -> bool {
+    pub(crate) fn is_up_to_date(&self, plan: &Plan<'_>) -> bool {
         self.body()
             .is_some_and(|stored| *stored == self.next_body(plan, stored.file.as_ref()))
     }
 
-    fn next_body(&self, plan: &Plan<'_>, first_file: &Path) -> ChoiceBody {
+    fn next_body(&self, plan: &Plan<'_>, first_file: &Path) -> PlacementBody {
         let mut body = body(plan, first_file);
         if let Some(earlier) = self.body() {
             body.releases = earlier.releases.clone();
@@ -100,13 +101,13 @@ impl Store {
     /// Stores the placement of a project without containers, and drops the record of its deploys.
     pub async fn reset(&self, placement: &Placement) -> Result<(), Error> {
         let earlier = self.body().cloned().unwrap_or_default();
-        let body = ChoiceBody {
+        let body = PlacementBody {
             file: earlier.file,
             has_data: earlier.has_data,
             local: placement.services.clone(),
             decisions: json!(placement),
             data: data_services(placement),
-            ..ChoiceBody::default()
+            ..PlacementBody::default()
         };
         self.replace(&placement.project, body).await
     }
@@ -120,7 +121,7 @@ impl Store {
         let saved = &mut placement.saved_containers;
         saved.retain(|old| containers.iter().all(|new| new.service != old.service));
         saved.extend(containers);
-        let body = ChoiceBody {
+        let body = PlacementBody {
             decisions: json!(placement),
             data: data_services(&placement),
             ..earlier.clone()
@@ -129,7 +130,7 @@ impl Store {
     }
 
     /// Stores `body` in a new volume, and only then removes the old volumes.
-    pub(crate) async fn replace(&self, project: &str, body: ChoiceBody) -> Result<(), Error> {
+    pub(crate) async fn replace(&self, project: &str, body: PlacementBody) -> Result<(), Error> {
         let body = Some(body);
         let number = match &self.latest {
             Some(latest) if latest.body == body => return Ok(()),
@@ -138,13 +139,13 @@ impl Store {
         };
         let project = project.to_owned();
         let name = format!("{VOLUME_PREFIX}{project}.{number}");
-        let head = ChoiceHead {
+        let head = PlacementHeader {
             version: VERSION,
             project,
             number,
         };
-        let label = StoredChoice { head, body }.label();
-        within(
+        let label = StoredPlacement { head, body }.label();
+        with_timeout(
             TIMEOUT,
             self.docker.create_volume(&name, &[(LABEL, &label)]),
         )
@@ -156,7 +157,7 @@ impl Store {
     /// Removes the volumes that existed when the store was opened.
     pub async fn clear(&self) -> Result<(), Error> {
         for volume in &self.volumes {
-            within(TIMEOUT, self.docker.remove_volume(volume))
+            with_timeout(TIMEOUT, self.docker.remove_volume(volume))
                 .await
                 .context(
                     "cannot remove the Docker volume that recorded the host's previous services",
@@ -166,13 +167,13 @@ impl Store {
     }
 }
 
-fn body(plan: &Plan<'_>, first_file: &Path) -> ChoiceBody {
+fn body(plan: &Plan<'_>, first_file: &Path) -> PlacementBody {
     let owned = |name: &&str| (*name).to_owned();
     let kept = &plan.placement.kept_tools;
     let tools = plan.tools.iter().filter(|name| !kept.contains(**name));
     let services = plan.project.services.iter();
     let file = first_file.file_name().unwrap_or_default();
-    let mut body = ChoiceBody {
+    let mut body = PlacementBody {
         file: file.to_string_lossy().into_owned(),
         has_explicit_name: plan.project.has_explicit_name,
         local: plan.local.iter().map(owned).chain(kept.clone()).collect(),
@@ -182,7 +183,7 @@ fn body(plan: &Plan<'_>, first_file: &Path) -> ChoiceBody {
             .collect(),
         decisions: json!(plan.placement),
         data: data_services(&plan.placement),
-        ..ChoiceBody::default()
+        ..PlacementBody::default()
     };
     for (name, service) in &plan.project.services {
         let stand_in = called_stand_in(plan, name).filter(|_| plan.is_active(name));
@@ -193,7 +194,7 @@ fn body(plan: &Plan<'_>, first_file: &Path) -> ChoiceBody {
                 networks,
                 stand_in,
                 is_direct: plan.is_direct(name) && service.replicas() > 0,
-                ingress: plan.has_ingress(name).then(|| plan.ingress_of(name)),
+                ingress: plan.has_ingress(name).then(|| plan.ingress_name(name)),
             });
         }
     }
@@ -236,10 +237,10 @@ pub fn last_placement(
     containers: &[LocalContainer],
 ) -> Option<Placement> {
     let mut placement = match (in_file, stored) {
-        (Some(in_file), _) if in_file.is_of_0_4_0() => in_file,
+        (Some(in_file), _) if in_file.is_from_0_4_0() => in_file,
         (in_file, stored) => stored
             .or(in_file)
-            .or_else(|| of_containers(project, containers))?,
+            .or_else(|| placement_from_containers(project, containers))?,
     };
     let has_returned = |name: &String| project.services.contains_key(name);
     let returned = placement.missing.extract_if(.., has_returned);
@@ -249,7 +250,10 @@ pub fn last_placement(
 
 /// Infers the placement from the containers, but only if all of them were created with the override
 /// file.
-fn of_containers(project: &Project, containers: &[LocalContainer]) -> Option<Placement> {
+fn placement_from_containers(
+    project: &Project,
+    containers: &[LocalContainer],
+) -> Option<Placement> {
     if containers.is_empty() || containers.iter().any(LocalContainer::is_unmanaged) {
         return None;
     }
@@ -287,12 +291,12 @@ mod tests {
     #[test]
     fn choices_of_released_versions_are_read_and_written() {
         let names = ["choice-labels.json", "up-choice-labels.json"];
-        for (release, text) in names.into_iter().flat_map(sys::released::files) {
+        for (release, text) in names.into_iter().flat_map(sys::release_fixtures::files) {
             let labels: serde_json::Value = serde_json::from_str(&text).unwrap();
             let volume = serde_json::from_value(json!({ "Labels": labels })).unwrap();
-            let stored = StoredChoice::of_volume(&volume).unwrap();
+            let stored = StoredPlacement::from_volume(&volume).unwrap();
             assert_eq!(stored.label(), labels[LABEL], "{release}");
-            sys::released::assert_messages_survive::<Placement>([stored
+            sys::release_fixtures::assert_messages_survive::<Placement>([stored
                 .body
                 .unwrap()
                 .decisions

@@ -11,18 +11,18 @@ use discovery::docker::{
     compose::{PROJECT, SERVICE},
     project::STAND_IN,
 };
-use docker::{Container, DockerClient, EngineError, within};
+use docker::{Container, DockerClient, EngineError, with_timeout};
 use problem::{Error, Problem};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::{
+    compose_cli::process::TIMEOUT,
     engine::{self, image},
-    errors::cause_of,
+    errors::describe_engine_error,
     plan::{self, Placement},
-    programs::process::TIMEOUT,
     project::{
-        Contents, Files, LocalContainer, MountRecord, MountSource, Project, Scan,
+        FileState, LocalContainer, MountContents, MountRecord, MountScan, MountSource, Project,
         contents::{self, archive_has_data, has_only_logs, is_named_for_logs},
     },
 };
@@ -32,15 +32,15 @@ const MOUNT: &str = "/volume";
 
 /// Fills in `project.scan`. Returns a warning for each unreadable volume, which is assumed to have
 /// data.
-pub async fn find_data(
+pub async fn scan_project(
     docker: &DockerClient,
     project: &mut Project,
     chosen: &BTreeSet<String>,
     previous: Option<&Placement>,
     containers: &[LocalContainer],
 ) -> Result<Vec<Problem>, Error> {
-    let records = plan::records(previous, containers);
-    let mut scan = Scan {
+    let records = plan::mount_records(previous, containers);
+    let mut scan = MountScan {
         at: Some(SystemTime::now().into()),
         contents: Vec::new(),
         log_directories: log_directories(project, &records),
@@ -51,13 +51,13 @@ pub async fn find_data(
         scan.similar_containers = similar_containers(docker, project).await;
     }
     let mut doubtful = Vec::new();
-    for source in sources(project, chosen, previous, &records) {
+    for source in sources_to_scan(project, chosen, previous, &records) {
         match &source {
             MountSource::Path(_) => scan_path(project, source, &records, &mut scan),
             // Scanning a volume needs a temporary container, so skip volumes whose mounts do not
             // change.
-            _ if stays(project, &source, containers) => {
-                scan.contents.push((source, Files::Data.into()));
+            _ if is_source_unchanged(project, &source, containers) => {
+                scan.contents.push((source, FileState::Data.into()));
             }
             _ => doubtful.push(source),
         }
@@ -70,7 +70,7 @@ pub async fn find_data(
 
 /// Lists the mount sources that the data rule may check: first the current ones, then those in the
 /// Compose file.
-pub(crate) fn sources(
+pub(crate) fn sources_to_scan(
     project: &Project,
     chosen: &BTreeSet<String>,
     previous: Option<&Placement>,
@@ -122,8 +122,12 @@ fn log_directories(project: &Project, records: &[MountRecord]) -> Vec<MountSourc
 }
 
 /// Whether existing containers use a mount source, and all of their successors will keep it.
-fn stays(project: &Project, source: &MountSource, containers: &[LocalContainer]) -> bool {
-    let mut records = plan::records(None, containers);
+fn is_source_unchanged(
+    project: &Project,
+    source: &MountSource,
+    containers: &[LocalContainer],
+) -> bool {
+    let mut records = plan::mount_records(None, containers);
     records.retain(|record| record.source == *source);
     !records.is_empty()
         && records
@@ -145,7 +149,7 @@ async fn foreign_mounts(
         mount
             .real_source
             .as_ref()
-            .is_some_and(|source| !stays(project, source, containers))
+            .is_some_and(|source| !is_source_unchanged(project, source, containers))
     });
     let paths: Vec<_> = new
         .map(|mount| mount.target.trim_end_matches('/'))
@@ -198,7 +202,12 @@ async fn similar_containers(docker: &DockerClient, project: &Project) -> Vec<Str
 /// Scans a bind source. If the source that will replace it lacks a file that was written here, that
 /// source is recorded as empty, whatever a checkout put there. This entry comes first, so it
 /// overrides that source's own scan.
-fn scan_path(project: &Project, source: MountSource, records: &[MountRecord], scan: &mut Scan) {
+fn scan_path(
+    project: &Project,
+    source: MountSource,
+    records: &[MountRecord],
+    scan: &mut MountScan,
+) {
     let MountSource::Path(path) = &source else {
         return;
     };
@@ -208,7 +217,7 @@ fn scan_path(project: &Project, source: MountSource, records: &[MountRecord], sc
         .iter()
         .map(|(_, record)| record)
         .filter(|record| record.source == source);
-    let (contents, written) = contents::of_path(
+    let (contents, written) = contents::scan_host_path(
         path,
         own.clone().chain(others).map(|record| record.since).min(),
     );
@@ -221,7 +230,7 @@ fn scan_path(project: &Project, source: MountSource, records: &[MountRecord], sc
             && directory.is_dir()
             && matches!(directory.join(file).try_exists(), Ok(false))
         {
-            scan.contents.push((next, Files::None.into()));
+            scan.contents.push((next, FileState::None.into()));
         }
     }
     scan.contents.push((source, contents));
@@ -234,7 +243,7 @@ async fn scan_volumes(
     project: &str,
     wanted: Vec<MountSource>,
     seeks_spares: bool,
-    scan: &mut Scan,
+    scan: &mut MountScan,
 ) -> Result<Vec<Problem>, Error> {
     let mut warnings = Vec::new();
     if wanted.is_empty() {
@@ -249,15 +258,15 @@ async fn scan_volumes(
             None => continue,
         };
         if !has_image {
-            image::provide(docker).await?;
+            image::ensure_exists(docker).await?;
             has_image = true;
         }
-        let made = time_of_volume(docker, name).await;
+        let made = volume_fill_time(docker, name).await;
         let has_data = volume_has_data(docker, name).await;
         let files = if has_data == Ok(false) {
-            Files::None
+            FileState::None
         } else {
-            Files::Data
+            FileState::Data
         };
         warnings.extend(has_data.err().map(|cause| {
             Problem::warning("compose", format!("cannot check whether {source} is empty"))
@@ -266,10 +275,10 @@ async fn scan_volumes(
         }));
         scan.contents.push((
             source,
-            Contents {
+            MountContents {
                 files,
                 shows_use,
-                made,
+                filled_at: made,
             },
         ));
     }
@@ -277,12 +286,12 @@ async fn scan_volumes(
 }
 
 /// Returns when a volume was filled, or its creation time if this user cannot read its files.
-async fn time_of_volume(docker: &DockerClient, name: &str) -> Option<Timestamp> {
+async fn volume_fill_time(docker: &DockerClient, name: &str) -> Option<Timestamp> {
     let volume = docker.volume(name).await.ok()?;
     let created = volume.created_at.filter(|time| !time.is_empty())?;
     let path = volume.mountpoint.filter(|path| !path.is_empty())?;
-    let (contents, _) = contents::of_path(path.as_ref(), None);
-    contents.made.or_else(|| created.parse().ok())
+    let (contents, _) = contents::scan_host_path(path.as_ref(), None);
+    contents.filled_at.or_else(|| created.parse().ok())
 }
 
 async fn volume_has_data(docker: &DockerClient, volume: &str) -> Result<bool, String> {
@@ -308,12 +317,18 @@ pub(crate) async fn has_files_in(
     };
     let settings = json!({
         "Image": image::NAME,
-        "Cmd": [image::PROGRAM],
+        "Cmd": [image::BINARY_PATH],
         "Labels": { "SidecarDiscover": "false" },
         "HostConfig": { "NetworkMode": "none", "Binds": [format!("{}:{MOUNT}:{options}", source.name())] },
     });
     let path = PathBuf::from_iter(Path::new(MOUNT).join(path).components());
-    has_files_at(docker, settings, &path.to_string_lossy(), Volumes::Keep).await
+    has_files_at(
+        docker,
+        settings,
+        &path.to_string_lossy(),
+        VolumeCleanup::Keep,
+    )
+    .await
 }
 
 /// Whether a volume has files that a new one would lack. Docker fills a new volume with what the image has at `target`.
@@ -324,18 +339,18 @@ pub async fn has_own_files(
     target: &str,
 ) -> bool {
     if docker.volume(volume).await.is_err()
-        || image::provide(docker).await.is_err()
+        || image::ensure_exists(docker).await.is_err()
         || volume_has_data(docker, volume).await == Ok(false)
     {
         return false;
     }
     let settings = json!({ "Image": image, "Cmd": ["none"], "Labels": { "SidecarDiscover": "false" }, "HostConfig": { "NetworkMode": "none" } });
     image.is_none()
-        || has_files_at(docker, settings, target, Volumes::RemoveAnonymous).await != Ok(true)
+        || has_files_at(docker, settings, target, VolumeCleanup::RemoveAnonymous).await != Ok(true)
 }
 
 /// What happens to the volumes of a temporary container.
-enum Volumes {
+enum VolumeCleanup {
     /// Keeps the volumes, since the container mounts a user's volume, which may be anonymous.
     Keep,
     /// Removes the anonymous volumes, which all come from the image.
@@ -347,10 +362,10 @@ async fn has_files_at(
     docker: &DockerClient,
     settings: Value,
     path: &str,
-    volumes: Volumes,
+    volumes: VolumeCleanup,
 ) -> Result<bool, String> {
-    let cause = |error| cause_of(&error);
-    let id = within(TIMEOUT, docker.create("", settings))
+    let cause = |error| describe_engine_error(&error);
+    let id = with_timeout(TIMEOUT, docker.create("", settings))
         .await
         .map_err(cause)?;
     // Stop reading the archive at the first file.
@@ -365,9 +380,9 @@ async fn has_files_at(
     };
     let outcome = timeout(TIMEOUT, copy).await;
     let removed = match volumes {
-        Volumes::Keep => within(TIMEOUT, docker.remove(&id)).await,
-        Volumes::RemoveAnonymous => {
-            within(TIMEOUT, docker.remove_with_anonymous_volumes(&id)).await
+        VolumeCleanup::Keep => with_timeout(TIMEOUT, docker.remove(&id)).await,
+        VolumeCleanup::RemoveAnonymous => {
+            with_timeout(TIMEOUT, docker.remove_with_anonymous_volumes(&id)).await
         }
     };
     removed.map_err(cause)?;

@@ -14,27 +14,27 @@ use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
 use serde::{Deserialize, Serialize};
 
-use super::tree::at;
+use super::tree::with_path;
 
 /// Git's mode of a symbolic link.
-pub const LINK: u32 = 0o120_000;
+pub const SYMLINK_MODE: u32 = 0o120_000;
 pub const EXECUTABLE: u32 = 0o100;
 /// Maximum size of a file that [`quick_id`] reads.
 pub const HASHED_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Content {
+pub struct FileContent {
     pub id: String,
-    /// The permissions, or [`LINK`].
+    /// The permissions, or [`SYMLINK_MODE`].
     pub mode: u32,
 }
 
-impl Content {
+impl FileContent {
     /// Hashes the file or symlink at `path`. Returns `None` if there is neither.
-    pub fn of(path: &Path) -> io::Result<Option<Self>> {
+    pub fn from_path(path: &Path) -> io::Result<Option<Self>> {
         let metadata = match path.symlink_metadata() {
             Ok(metadata) if metadata.is_file() || metadata.is_symlink() => metadata,
-            Err(error) if !is_absence(&error) => return Err(at(path)(error)),
+            Err(error) if !is_not_found(&error) => return Err(with_path(path)(error)),
             _ => return Ok(None),
         };
         let mut hash = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
@@ -44,11 +44,11 @@ impl Content {
         } else {
             File::open(path).and_then(|file| add_to_hash(&mut hash, file))
         }
-        .map_err(at(path))?;
+        .map_err(with_path(path))?;
         Ok(Some(Self {
             id: HEXLOWER.encode(hash.finish().as_ref()),
             mode: if metadata.is_symlink() {
-                LINK
+                SYMLINK_MODE
             } else {
                 metadata.mode() & 0o777
             },
@@ -56,7 +56,7 @@ impl Content {
     }
 }
 
-pub(super) fn is_absence(error: &io::Error) -> bool {
+pub(super) fn is_not_found(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
 }
 
@@ -64,7 +64,7 @@ pub(super) fn is_absence(error: &io::Error) -> bool {
 pub fn open(path: &Path) -> io::Result<Box<dyn Read>> {
     Ok(match fs::read_link(path) {
         Ok(target) => Box::new(io::Cursor::new(target.into_os_string().into_vec())),
-        Err(_) => Box::new(File::open(path).map_err(at(path))?),
+        Err(_) => Box::new(File::open(path).map_err(with_path(path))?),
     })
 }
 
@@ -86,9 +86,9 @@ pub fn make_directory(path: &Path) -> io::Result<()> {
         return Ok(());
     };
     make_directory(parent)?;
-    fs::create_dir(path).map_err(at(path))?;
+    fs::create_dir(path).map_err(with_path(path))?;
     copy_owner(parent, path);
-    fs::set_permissions(path, Permissions::from_mode(0o755)).map_err(at(path))
+    fs::set_permissions(path, Permissions::from_mode(0o755)).map_err(with_path(path))
 }
 
 pub fn make_private_directory(path: &Path) -> io::Result<()> {
@@ -96,7 +96,7 @@ pub fn make_private_directory(path: &Path) -> io::Result<()> {
         return Ok(());
     }
     make_directory(path)?;
-    fs::set_permissions(path, Permissions::from_mode(0o700)).map_err(at(path))
+    fs::set_permissions(path, Permissions::from_mode(0o700)).map_err(with_path(path))
 }
 
 pub(super) fn copy_owner(model: &Path, path: &Path) {
@@ -112,11 +112,11 @@ pub fn quick_id(path: &Path) -> Option<String> {
     match path.metadata() {
         Ok(file) if file.len() > HASHED_BYTES_MAX => Some(file.len().to_string()),
         Ok(_) => Some(
-            Content::of(&path.canonicalize().ok()?)
+            FileContent::from_path(&path.canonicalize().ok()?)
                 .ok()?
                 .unwrap_or_default()
                 .id,
         ),
-        Err(error) => is_absence(&error).then(String::new),
+        Err(error) => is_not_found(&error).then(String::new),
     }
 }

@@ -13,38 +13,38 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::state_file::{Kind, StateFile},
+    files::state_file::{RetentionPolicy, StateFile},
     json,
 };
 
 use super::{
-    content::{self, Content},
+    content::{self, FileContent},
     environment::Environment,
     history::History,
     manifest::Manifest,
-    root::{self, Root, content_of},
+    root::{self, ConfinedDirectory, content_of},
     sqlite::DatabaseUse,
-    tree::{OWN_DIRECTORY, at},
+    tree::{STATE_DIRECTORY, with_path},
 };
 
 const FILE: StateFile = StateFile {
     name: "sent.json",
     version: 1,
     bytes_max: 256 << 20,
-    kind: Kind::Secret,
-    loss: "`sidecar up` no longer replaces files that are not in Git",
+    kind: RetentionPolicy::Secret,
+    loss_effect: "`sidecar up` no longer replaces files that are not in Git",
 };
 /// Subdirectory with the file contents of unfinished changes, named by blob ID.
-const CONTENTS: &str = "contents";
+const CONTENTS_DIRECTORY: &str = "contents";
 /// Subdirectory with backups of the host's files that `include` replaced.
-pub(super) const BACKUPS: &str = "replaced";
+pub(super) const BACKUPS_DIRECTORY: &str = "replaced";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Record {
+pub struct UploadRecord {
     pub manifest: Manifest,
     pub history: History,
-    pub(super) changes: Vec<Change>,
+    pub(super) changes: Vec<FileChange>,
     pub copies: Vec<UnfinishedCopy>,
     /// The state in which a move left each unfinished copy, by volume or directory.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -79,13 +79,13 @@ crate::tuple_struct! {
 /// A pending change to one file. A content of `None` means that the file does not exist.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Change {
+pub(super) struct FileChange {
     pub(super) path: String,
     /// The content that the old containers use, which a rollback restores.
-    pub(super) before: Option<Content>,
+    pub(super) before: Option<FileContent>,
     /// The content found on disk, which differs from `before` after a killed run.
-    pub(super) found: Option<Content>,
-    pub(super) after: Option<Content>,
+    pub(super) found: Option<FileContent>,
+    pub(super) after: Option<FileContent>,
     /// The services that mount the file and have not yet passed their checks with the new content.
     pub(super) services: Vec<String>,
     /// The directory that stays even if deleting the file empties it, since a container mounts it. `None` keeps all directories.
@@ -93,7 +93,7 @@ pub(super) struct Change {
     pub(super) kept_directory: Option<String>,
 }
 
-impl Record {
+impl UploadRecord {
     /// The stored variables, including those that are no longer listed.
     pub fn variables(&self) -> Environment {
         self.history.values(&self.manifest.environment)
@@ -117,20 +117,20 @@ impl Record {
         }
     }
 
-    pub(super) fn unfinished(&self, path: &str) -> Option<&Change> {
+    pub(super) fn unfinished_change(&self, path: &str) -> Option<&FileChange> {
         let position = self
             .changes
             .binary_search_by(|change| change.path.as_str().cmp(path));
         Some(&self.changes[position.ok()?])
     }
 
-    pub fn was_sent(&self, path: &str, found: &Content) -> bool {
+    pub fn was_sent(&self, path: &str, found: &FileContent) -> bool {
         self.manifest
             .entry(path)
             .is_some_and(|entry| entry.content.id == found.id)
             || self
-                .unfinished(path)
-                .is_some_and(|change| change.knows(&found.id))
+                .unfinished_change(path)
+                .is_some_and(|change| change.involves_content(&found.id))
     }
 
     /// The paths of the sent files, and those that a rollback would restore.
@@ -140,8 +140,8 @@ impl Record {
     }
 }
 
-impl Change {
-    pub(super) fn knows(&self, id: &str) -> bool {
+impl FileChange {
+    pub(super) fn involves_content(&self, id: &str) -> bool {
         [&self.before, &self.found, &self.after]
             .into_iter()
             .flatten()
@@ -151,7 +151,7 @@ impl Change {
 
 /// A point in a deploy at which mounted files are updated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Event {
+pub enum DeployPhase {
     /// New containers are about to start.
     Start,
     /// The old containers are about to be restored.
@@ -161,17 +161,19 @@ pub enum Event {
 }
 
 #[derive(Debug, Clone)]
-pub struct Directory {
+pub struct ProjectDirectory {
     pub root: PathBuf,
     /// The record of past uploads. Empty if nothing was uploaded yet.
-    pub record: Record,
+    pub record: UploadRecord,
 }
 
-impl Directory {
+impl ProjectDirectory {
     pub fn open(root: &Path) -> io::Result<Self> {
-        let own = root.join(OWN_DIRECTORY);
+        let own = root.join(STATE_DIRECTORY);
         let parse = |bytes: &[u8]| Ok(json::decode(&String::from_utf8_lossy(bytes))?);
-        let record = FILE.read(&own, parse).map_err(at(&own.join(FILE.name)))?;
+        let record = FILE
+            .read(&own, parse)
+            .map_err(with_path(&own.join(FILE.name)))?;
         Ok(Self {
             root: root.to_owned(),
             record: record.unwrap_or_default(),
@@ -179,27 +181,27 @@ impl Directory {
     }
 
     /// Opens the nearest directory at or above `path` that `sidecar up` uploaded a project to.
-    pub fn around(path: &Path) -> io::Result<Option<Self>> {
+    pub fn find_enclosing(path: &Path) -> io::Result<Option<Self>> {
         let root = path
             .ancestors()
-            .find(|root| root.join(OWN_DIRECTORY).is_dir());
+            .find(|root| root.join(STATE_DIRECTORY).is_dir());
         root.map(Self::open).transpose()
     }
 
     pub(super) fn last_saved(&self) -> Option<SystemTime> {
-        let file = self.root.join(OWN_DIRECTORY).join(FILE.name);
+        let file = self.root.join(STATE_DIRECTORY).join(FILE.name);
         file.metadata().ok()?.modified().ok()
     }
 
     /// Writes the record, and deletes stored contents that it no longer refers to.
     pub fn save(&self) -> io::Result<()> {
-        self.own_directory()?
+        self.state_directory()?
             .put(FILE.name, &mut &FILE.encode(&self.record)[..], 0o600)?;
         for stored in self.contents().read_dir().into_iter().flatten().flatten() {
             let id = stored.file_name();
             let mut changes = self.record.changes.iter();
-            if !changes.any(|change| change.knows(&id.to_string_lossy())) {
-                fs::remove_file(stored.path()).map_err(at(&stored.path()))?;
+            if !changes.any(|change| change.involves_content(&id.to_string_lossy())) {
+                fs::remove_file(stored.path()).map_err(with_path(&stored.path()))?;
             }
         }
         Ok(())
@@ -208,7 +210,7 @@ impl Directory {
     /// Records that these services now run on this host, so their unfinished copies count as real
     /// data.
     pub fn adopt_copies(&mut self, services: &BTreeSet<String>) -> io::Result<()> {
-        let Record {
+        let UploadRecord {
             copies,
             copy_states,
             fingerprints,
@@ -227,7 +229,7 @@ impl Directory {
     }
 
     /// Applies `event` to the files that `services` mount, or to all files if it is `None`.
-    pub fn follow(&mut self, event: Event, services: Option<&[&str]>) -> io::Result<()> {
+    pub fn apply_phase(&mut self, event: DeployPhase, services: Option<&[&str]>) -> io::Result<()> {
         let is_meant =
             |name: &String| services.is_none_or(|services| services.contains(&name.as_str()));
         let mut due = Vec::new();
@@ -237,7 +239,7 @@ impl Directory {
             .iter()
             .filter(|change| change.services.iter().any(is_meant))
         {
-            let wanted = if event == Event::Rollback {
+            let wanted = if event == DeployPhase::Rollback {
                 &change.before
             } else {
                 &change.after
@@ -245,7 +247,7 @@ impl Directory {
             due.push((change, wanted.as_ref()));
         }
         self.apply(&due, &|_, content| self.contents().join(&content.id))?;
-        if event != Event::Success || due.is_empty() {
+        if event != DeployPhase::Success || due.is_empty() {
             return Ok(());
         }
         for change in &mut self.record.changes {
@@ -265,10 +267,10 @@ impl Directory {
     /// content.
     pub(super) fn apply(
         &self,
-        due: &[(&Change, Option<&Content>)],
-        source: &dyn Fn(&str, &Content) -> PathBuf,
+        due: &[(&FileChange, Option<&FileContent>)],
+        source: &dyn Fn(&str, &FileContent) -> PathBuf,
     ) -> io::Result<()> {
-        let root = Root::new(self.root.clone(), self.record.paths());
+        let root = ConfinedDirectory::new(self.root.clone(), self.record.paths());
         // Delete first, since a deleted file may be in the way of a new directory.
         let deleted = due.iter().filter(|(_, wanted)| wanted.is_none());
         for (change, wanted) in deleted
@@ -277,7 +279,9 @@ impl Directory {
         {
             let found = root.content(&change.path)?;
             // Skip a file that the service or a user has modified since the preflight check.
-            if found.as_ref() == *wanted || found.is_some_and(|found| !change.knows(&found.id)) {
+            if found.as_ref() == *wanted
+                || found.is_some_and(|found| !change.involves_content(&found.id))
+            {
                 continue;
             }
             match (
@@ -318,14 +322,14 @@ impl Directory {
     }
 
     pub(super) fn database_use(&self, path: &str, next: &Manifest) -> DatabaseUse {
-        DatabaseUse::of(&self.root, path, |journal| {
+        DatabaseUse::detect(&self.root, path, |journal| {
             self.is_from_checkout(journal, next)
         })
     }
 
-    pub(super) fn store(&self, content: &Content, source: &Path) -> io::Result<()> {
-        let path = format!("{CONTENTS}/{}", content.id);
-        self.own_directory()?
+    pub(super) fn store(&self, content: &FileContent, source: &Path) -> io::Result<()> {
+        let path = format!("{CONTENTS_DIRECTORY}/{}", content.id);
+        self.state_directory()?
             .put(&path, &mut root::open(source)?, 0o600)
     }
 
@@ -334,20 +338,20 @@ impl Directory {
     pub(super) fn back_up(&self, path: &str) -> io::Result<()> {
         let file = self.root.join(path);
         let id = content_of(&file)?.unwrap_or_default().id;
-        self.own_directory()?.put(
-            &format!("{BACKUPS}/{path}.{id:.8}"),
+        self.state_directory()?.put(
+            &format!("{BACKUPS_DIRECTORY}/{path}.{id:.8}"),
             &mut root::open(&file)?,
             0o600,
         )
     }
 
     fn contents(&self) -> PathBuf {
-        self.root.join(OWN_DIRECTORY).join(CONTENTS)
+        self.root.join(STATE_DIRECTORY).join(CONTENTS_DIRECTORY)
     }
 
-    fn own_directory(&self) -> io::Result<Root> {
-        let path = self.root.join(OWN_DIRECTORY);
-        let own = Root::new(path.clone(), BTreeSet::new());
+    fn state_directory(&self) -> io::Result<ConfinedDirectory> {
+        let path = self.root.join(STATE_DIRECTORY);
+        let own = ConfinedDirectory::new(path.clone(), BTreeSet::new());
         if !path.join(FILE.name).exists() {
             content::make_private_directory(&path)?;
             own.put(".gitignore", &mut &b"*\n"[..], 0o644)?;

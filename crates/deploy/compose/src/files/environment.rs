@@ -19,7 +19,7 @@ impl fmt::Debug for Environment {
 }
 
 impl Environment {
-    pub fn of_shell(names: &[String]) -> io::Result<Self> {
+    pub fn from_shell(names: &[String]) -> io::Result<Self> {
         let read = |name: &String| match env::var(name) {
             Err(VarError::NotUnicode(_)) => Err(io::Error::other(format!(
                 "the value of {name} is not UTF-8"

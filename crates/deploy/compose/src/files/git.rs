@@ -7,8 +7,8 @@ use std::{
     process::Command,
 };
 
-use deploy_state::DIRTY;
-use sys::programs::program_output::run_blocking;
+use deploy_state::DIRTY_SUFFIX;
+use sys::subprocess::program_output::run_blocking;
 
 const SUBMODULE_MODE: &str = " 160000 ";
 const LFS_POINTER: &[u8] = b"version https://git-lfs.";
@@ -86,7 +86,7 @@ pub fn commit(directory: &Path) -> Option<String> {
         directory,
         &["status", "--porcelain", "--untracked-files=no"],
     )?;
-    let mark = if changes.is_empty() { "" } else { DIRTY };
+    let mark = if changes.is_empty() { "" } else { DIRTY_SUFFIX };
     Some(format!("{}{mark}", head.get(..COMMIT_DIGITS)?))
 }
 
@@ -104,7 +104,7 @@ pub fn is_behind(directory: &Path, commit: &str) -> bool {
     is_ancestor(["HEAD", commit]) && !is_ancestor([commit, "HEAD"])
 }
 
-fn list(directory: &Path, flags: &[&str]) -> io::Result<Vec<String>> {
+fn ls_files(directory: &Path, flags: &[&str]) -> io::Result<Vec<String>> {
     let listed = run_blocking(git(directory).args(["ls-files", "-z"]).args(flags), "")?.stdout;
     let listed = String::from_utf8(listed)
         .map_err(|_| io::Error::other("the name of a file in the repository is not UTF-8"))?;
@@ -117,11 +117,11 @@ pub fn tracked(directory: &Path) -> io::Result<Vec<String>> {
     if !is_in_repository(directory) {
         return Ok(Vec::new());
     }
-    list(directory, &["--recurse-submodules"])
+    ls_files(directory, &["--recurse-submodules"])
 }
 
 /// The tracked paths that a clone has left out: submodules, files outside a sparse checkout, and files of Git LFS.
-pub fn left_out(directory: &Path) -> io::Result<Vec<String>> {
+pub fn missing_from_clone(directory: &Path) -> io::Result<Vec<String>> {
     let left_out = |line: &String| {
         let (head, name) = line.split_once('\t')?;
         let path = directory.join(name);
@@ -135,7 +135,7 @@ pub fn left_out(directory: &Path) -> io::Result<Vec<String>> {
         };
         is_left_out.then(|| name.to_owned())
     };
-    Ok(list(directory, &["--stage", "-t"])?
+    Ok(ls_files(directory, &["--stage", "-t"])?
         .iter()
         .filter_map(left_out)
         .collect())
@@ -148,7 +148,7 @@ pub fn nested_repositories(directory: &Path) -> io::Result<Vec<String>> {
         (head.contains(SUBMODULE_MODE) && directory.join(name).join(".git").exists())
             .then(|| name.to_owned())
     };
-    Ok(list(directory, &["--stage", "-t"])?
+    Ok(ls_files(directory, &["--stage", "-t"])?
         .iter()
         .filter_map(repository)
         .collect())
@@ -156,12 +156,12 @@ pub fn nested_repositories(directory: &Path) -> io::Result<Vec<String>> {
 
 /// The files that are neither tracked nor ignored.
 pub fn untracked(directory: &Path) -> io::Result<Vec<String>> {
-    list(directory, &["--others", "--exclude-standard"])
+    ls_files(directory, &["--others", "--exclude-standard"])
 }
 
 /// Lists the ignored files. A fully ignored directory is listed instead of its contents.
 pub fn ignored(directory: &Path) -> io::Result<Vec<String>> {
-    others(directory, &["--ignored", "--exclude-standard"])
+    list_untracked(directory, &["--ignored", "--exclude-standard"])
 }
 
 /// Like [`ignored`], for all untracked files that an ignore file in the directory does not match.
@@ -169,7 +169,7 @@ pub fn untracked_unless(directory: &Path, ignore_file: &Path) -> io::Result<Vec<
     // Patterns passed as arguments would be relative to the repository root, so name the ignore
     // file instead.
     let name = ignore_file.file_name().unwrap_or_default().display();
-    others(
+    list_untracked(
         directory,
         &[
             "--no-empty-directory",
@@ -178,8 +178,8 @@ pub fn untracked_unless(directory: &Path, ignore_file: &Path) -> io::Result<Vec<
     )
 }
 
-fn others(directory: &Path, flags: &[&str]) -> io::Result<Vec<String>> {
-    let listed = list(directory, &[&["--others", "--directory"], flags].concat())?;
+fn list_untracked(directory: &Path, flags: &[&str]) -> io::Result<Vec<String>> {
+    let listed = ls_files(directory, &[&["--others", "--directory"], flags].concat())?;
     Ok(listed
         .iter()
         .map(|path| path.trim_end_matches('/').to_owned())
@@ -193,7 +193,7 @@ pub fn tracked_at(directory: &Path, path: &str) -> Option<Vec<String>> {
 }
 
 /// Whether the repository that contains `directory` has an object with this ID.
-pub fn has(directory: &Path, id: &str) -> bool {
+pub fn has_object(directory: &Path, id: &str) -> bool {
     let is_id = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     is_id
         && is_in_repository(directory)

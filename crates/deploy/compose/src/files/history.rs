@@ -76,7 +76,7 @@ impl History {
     }
 
     /// Keeps the values that the `next` release no longer lists.
-    pub(super) fn change_list(&mut self, listed: &Environment, next: &Environment) {
+    pub(super) fn retain_unlisted(&mut self, listed: &Environment, next: &Environment) {
         self.unlisted = self.values(listed);
         self.unlisted.0.retain(|name, _| !next.0.contains_key(name));
     }

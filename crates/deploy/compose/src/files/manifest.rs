@@ -6,10 +6,10 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    content::{Content, LINK},
+    content::{FileContent, SYMLINK_MODE},
     environment::Environment,
-    mount::Mount,
-    tree::{below, is_placeholder, is_within, parents},
+    mount::ProjectMount,
+    tree::{is_placeholder, is_within, parents, relative_path},
 };
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,7 +24,7 @@ pub struct Manifest {
     pub env_files: Vec<String>,
     pub labels: Vec<Label>,
     /// The files, sorted by path.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<ManifestEntry>,
     /// Env files and secrets that the sender lacks. A host keeps its own.
     pub absent: Vec<String>,
     pub links: Vec<Link>,
@@ -56,9 +56,9 @@ crate::tuple_struct! {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Entry {
+pub struct ManifestEntry {
     pub path: String,
-    pub content: Content,
+    pub content: FileContent,
     /// Whether Git tracks the file, or Compose or `include` names it. Any other file may be data
     /// from the sender's own containers.
     pub is_declared: bool,
@@ -72,13 +72,13 @@ pub struct Entry {
 /// A file whose path in the checkout goes through one of the project's symlinks.
 #[derive(Debug)]
 pub(super) struct LinkedEntry {
-    pub(super) offered: Entry,
+    pub(super) offered: ManifestEntry,
     /// `None` if the link leaves the project.
     pub(super) real_path: Option<String>,
 }
 
 impl Manifest {
-    pub fn entry(&self, path: &str) -> Option<&Entry> {
+    pub fn entry(&self, path: &str) -> Option<&ManifestEntry> {
         Some(&self.entries[self.position(path).ok()?])
     }
 
@@ -104,9 +104,9 @@ impl Manifest {
 
     /// Resolves a path that goes through one of the project's symlinks. Returns `None` for any
     /// other path.
-    pub fn behind_link(&self, path: &str) -> Option<String> {
+    pub fn resolve_link(&self, path: &str) -> Option<String> {
         self.links.iter().find_map(|Link { path: link, target }| {
-            let rest = below(Path::new(link), Path::new(path))?;
+            let rest = relative_path(Path::new(link), Path::new(path))?;
             Some(format!("{target}/{rest}").trim_matches('/').to_owned())
         })
     }
@@ -116,7 +116,7 @@ impl Manifest {
     pub(super) fn resolve_links(&mut self) -> Vec<LinkedEntry> {
         let is_link = |path| {
             self.entry(path)
-                .is_some_and(|entry| entry.content.mode == LINK)
+                .is_some_and(|entry| entry.content.mode == SYMLINK_MODE)
         };
         let linked = self
             .entries
@@ -125,7 +125,7 @@ impl Manifest {
         let linked: Vec<_> = linked
             .map(|entry| LinkedEntry {
                 offered: entry.clone(),
-                real_path: self.behind_link(&entry.path),
+                real_path: self.resolve_link(&entry.path),
             })
             .collect();
         for LinkedEntry { offered, real_path } in &linked {
@@ -137,7 +137,7 @@ impl Manifest {
                 Ok(position) => self.entries[position].is_setting |= offered.is_setting,
                 Err(position) => self.entries.insert(
                     position,
-                    Entry {
+                    ManifestEntry {
                         path,
                         ..offered.clone()
                     },
@@ -156,17 +156,17 @@ impl Manifest {
     }
 
     /// The entries at or below a path.
-    pub fn entries_in(&self, path: &str) -> impl Iterator<Item = &Entry> {
+    pub fn entries_in(&self, path: &str) -> impl Iterator<Item = &ManifestEntry> {
         self.entries
             .iter()
             .filter(move |entry| Path::new(&entry.path).starts_with(path))
     }
 
     /// Adds a mount for the real path of each mount that goes through a symlink.
-    pub fn follow_links(&self, mounts: &mut Vec<Mount>) {
-        let behind = |mount: &Mount| {
-            Some(Mount {
-                path: self.behind_link(&mount.path)?,
+    pub fn follow_links(&self, mounts: &mut Vec<ProjectMount>) {
+        let behind = |mount: &ProjectMount| {
+            Some(ProjectMount {
+                path: self.resolve_link(&mount.path)?,
                 ..mount.clone()
             })
         };
@@ -176,9 +176,9 @@ impl Manifest {
 
     /// Returns a fingerprint of the files that a service mounts, or an empty string if there are
     /// none.
-    pub fn mounted(&self, service: &str, mounts: &[Mount]) -> String {
+    pub fn mount_fingerprint(&self, service: &str, mounts: &[ProjectMount]) -> String {
         let mut text = String::new();
-        for Entry {
+        for ManifestEntry {
             path,
             content,
             is_declared,
@@ -190,7 +190,7 @@ impl Manifest {
                 .any(|mount| mount.service == service && mount.contains(path));
             // Undeclared files and placeholders in a writable mount may not have been uploaded.
             let is_doubtful = !is_declared || is_placeholder(Path::new(path));
-            if is_mounted && !(is_doubtful && Mount::writable(mounts, path).is_some()) {
+            if is_mounted && !(is_doubtful && ProjectMount::find_writable(mounts, path).is_some()) {
                 text += &format!("{path}\0{}{:o}\0", content.id, content.mode);
             }
         }

@@ -26,14 +26,14 @@ mod tuple;
 mod upload;
 
 pub use self::{
-    directory::{CopyState, Directory, Event, UnfinishedCopy},
+    directory::{CopyState, DeployPhase, ProjectDirectory, UnfinishedCopy},
     environment::Environment,
-    manifest::{Entry, Label, Link, Manifest},
-    mount::Mount,
-    parent::Parent,
+    manifest::{Label, Link, Manifest, ManifestEntry},
+    mount::ProjectMount,
+    parent::ParentDirectory,
     root::perform,
     rule::Conflict,
-    scratch::Scratch,
-    tree::{OWN_DIRECTORY, at, below},
+    scratch::ScratchDirectory,
+    tree::{STATE_DIRECTORY, relative_path, with_path},
     upload::Upload,
 };

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// A bind mount, a secret or a config.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Mount {
+pub struct ProjectMount {
     pub service: String,
     /// The path relative to the project directory; empty for that directory itself.
     pub path: String,
@@ -21,14 +21,14 @@ pub struct Mount {
     pub in_use_since: Option<SystemTime>,
 }
 
-impl Mount {
+impl ProjectMount {
     pub fn contains(&self, path: &str) -> bool {
         Path::new(path).starts_with(&self.path)
     }
 
     /// Returns the mount through which a service may write to a file. The innermost mount decides,
     /// so read-only configuration can be nested in a data directory.
-    pub fn writable<'a>(mounts: &'a [Self], path: &str) -> Option<&'a Self> {
+    pub fn find_writable<'a>(mounts: &'a [Self], path: &str) -> Option<&'a Self> {
         let around = mounts.iter().filter(|mount| mount.contains(path));
         around
             .max_by_key(|mount| (mount.path.len(), mount.is_writable))

@@ -17,10 +17,10 @@ pub const OVERRIDE_NAMES: [&str; 4] = [
 ];
 
 /// The comment with which sidecar's override file begins.
-pub const OVERRIDE_HEAD: &str = "# Written by `sidecar compose`";
+pub const OVERRIDE_HEADER: &str = "# Written by `sidecar compose`";
 
 /// Returns the last value of a variable in the text of an `.env` file.
-pub fn value_in(text: &str, name: &str) -> Option<String> {
+pub fn env_file_value(text: &str, name: &str) -> Option<String> {
     text.lines().rev().find_map(|line| {
         let line = line.trim_start().trim_start_matches("export ");
         let value = line

@@ -5,17 +5,17 @@
 
 use std::path::{Path, PathBuf};
 
-use problem::{Problem, shell_word};
+use problem::{Problem, shell_quote};
 
 use super::{
-    content::Content,
-    manifest::{Entry, Manifest},
-    tree::{OWN_DIRECTORY, below},
+    content::FileContent,
+    manifest::{Manifest, ManifestEntry},
+    tree::{STATE_DIRECTORY, relative_path},
 };
 
 /// A directory above the one in which a project runs.
 #[derive(Debug)]
-pub struct Parent<'a> {
+pub struct ParentDirectory<'a> {
     pub root: &'a Path,
     /// The directory of the Compose file, relative to `root`.
     pub base: &'a str,
@@ -25,10 +25,10 @@ pub struct Parent<'a> {
     pub mounts: Vec<PathBuf>,
 }
 
-impl Parent<'_> {
+impl ParentDirectory<'_> {
     /// Returns an error unless there is evidence that the directory belongs to the project.
-    pub fn refusal(&self, manifest: &Manifest) -> Option<Problem> {
-        let record = self.root.join(OWN_DIRECTORY);
+    pub fn ownership_error(&self, manifest: &Manifest) -> Option<Problem> {
+        let record = self.root.join(STATE_DIRECTORY);
         let belongs = record.is_dir()
             || self.is_tracked
             || self
@@ -57,7 +57,7 @@ impl Parent<'_> {
             ))
             .run(format!(
                 "mkdir -m 700 {}",
-                shell_word(&record.to_string_lossy())
+                shell_quote(&record.to_string_lossy())
             ))
         })
     }
@@ -65,7 +65,7 @@ impl Parent<'_> {
     /// Whether a mount outside `base` is part of the repository, like `../shared` but unlike an
     /// unrelated `/srv/certs`.
     fn is_repository_mount(&self, mount: &Path, manifest: &Manifest) -> bool {
-        below(self.root, mount).is_some_and(|mount| {
+        relative_path(self.root, mount).is_some_and(|mount| {
             !Path::new(&mount).starts_with(self.base)
                 && manifest.entries_in(&mount).next().is_some()
         })
@@ -74,10 +74,10 @@ impl Parent<'_> {
     /// Whether the directory has an identical copy of this top-level file, such as the Dockerfile
     /// after an `rsync` without `.git`. Dotfiles do not count, since unrelated directories often
     /// have identical ones.
-    fn has_top_level_file(&self, entry: &Entry) -> bool {
+    fn has_top_level_file(&self, entry: &ManifestEntry) -> bool {
         !entry.path.contains('/')
             && !entry.path.starts_with('.')
-            && matches!(Content::of(&self.root.join(&entry.path)), Ok(Some(found)) if found.id == entry.content.id)
+            && matches!(FileContent::from_path(&self.root.join(&entry.path)), Ok(Some(found)) if found.id == entry.content.id)
     }
 }
 
@@ -89,17 +89,18 @@ mod tests {
 
     #[test]
     fn parent_is_accepted_only_with_evidence() {
-        let is_accepted = |change: fn(&mut Parent<'_>)| {
+        let is_accepted = |change: fn(&mut ParentDirectory<'_>)| {
             let srv = tempfile::tempdir().unwrap();
             let readme = srv.path().join("README");
             fs::write(&readme, "shop").unwrap();
-            let entries = ["README", "api/compose.yaml", "shared/app.conf"].map(|path| Entry {
-                path: path.into(),
-                content: Content::of(&readme).unwrap().unwrap(),
-                ..Entry::default()
-            });
+            let entries =
+                ["README", "api/compose.yaml", "shared/app.conf"].map(|path| ManifestEntry {
+                    path: path.into(),
+                    content: FileContent::from_path(&readme).unwrap().unwrap(),
+                    ..ManifestEntry::default()
+                });
             fs::write(&readme, "all projects of this host").unwrap();
-            let mut parent = Parent {
+            let mut parent = ParentDirectory {
                 root: srv.path(),
                 base: "api",
                 is_tracked: false,
@@ -110,7 +111,7 @@ mod tests {
                 entries: entries.into(),
                 ..Manifest::default()
             };
-            parent.refusal(&manifest).is_none()
+            parent.ownership_error(&manifest).is_none()
         };
         assert!(!is_accepted(|_| {}));
         assert!(is_accepted(|parent| parent.is_tracked = true));
@@ -118,7 +119,7 @@ mod tests {
             .mounts
             .push(parent.root.join("shared"))));
         assert!(is_accepted(|parent| fs::create_dir(
-            parent.root.join(OWN_DIRECTORY)
+            parent.root.join(STATE_DIRECTORY)
         )
         .unwrap()));
         assert!(is_accepted(|parent| fs::write(

@@ -22,16 +22,16 @@ use serde::{Deserialize, Serialize};
 use sys::{
     files::draft::Draft,
     json,
-    programs::program_output::{complaint, run_blocking},
+    subprocess::program_output::{failure_message, run_blocking},
 };
 
-use super::tree::at;
+use super::tree::with_path;
 
 /// A file operation, passed as a JSON argument to `sidecar session`.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Operation {
+pub enum FileOperation {
     Read(PathBuf),
-    /// Prints the `Content` of a file.
+    /// Prints the `FileContent` of a file.
     Identify(PathBuf),
     /// Writes stdin to the file.
     Put {
@@ -42,19 +42,22 @@ pub enum Operation {
     RemoveEmptyDirectory(PathBuf),
 }
 
-impl Operation {
+impl FileOperation {
     /// Runs the operation through sudo, and returns its stdout.
     pub(super) fn run_as_root(&self, input: &mut dyn Read) -> io::Result<Vec<u8>> {
         // Use a temporary file: with a pipe, root could not tell the end of the content from a
         // killed session.
         let name = format!(".sidecar-up-{}", std::process::id());
         let path = env::temp_dir().join(name);
-        let mut spool = Draft::create(path.clone(), 0o600).map_err(at(&path))?;
-        spool.copy_from(input).map_err(at(&path))?;
+        let mut spool = Draft::create(path.clone(), 0o600).map_err(with_path(&path))?;
+        spool.copy_from(input).map_err(with_path(&path))?;
         let mut sudo = as_root()?;
         sudo.args(["session", &json::encode_text(self)]);
-        let output = sudo.stdin(File::open(&path).map_err(at(&path))?).output()?;
-        complaint("sudo", &output).map_or(Ok(output.stdout), |text| Err(io::Error::other(text)))
+        let output = sudo
+            .stdin(File::open(&path).map_err(with_path(&path))?)
+            .output()?;
+        failure_message("sudo", &output)
+            .map_or(Ok(output.stdout), |text| Err(io::Error::other(text)))
     }
 }
 
@@ -80,7 +83,7 @@ pub(super) fn has_foreign_owner(path: &Path) -> bool {
 }
 
 /// Whether this user lacks permission to write to or create `path`.
-pub fn is_denied(path: &Path) -> bool {
+pub fn is_write_denied(path: &Path) -> bool {
     let mut outcomes = path.ancestors().map(|path| access(path, Access::WRITE_OK));
     outcomes.find(|outcome| *outcome != Err(Errno::NOENT)) == Some(Err(Errno::ACCESS))
 }

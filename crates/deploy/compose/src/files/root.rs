@@ -16,26 +16,26 @@ use std::{
 use sys::{files::draft::Draft, json};
 
 use super::{
-    content::{self, Content, LINK, copy_owner, is_absence, make_directory},
-    privileged::{Operation, can_sudo, has_foreign_owner, is_denied},
-    tree::{at, parents, walk},
+    content::{self, FileContent, SYMLINK_MODE, copy_owner, is_not_found, make_directory},
+    privileged::{FileOperation, can_sudo, has_foreign_owner, is_write_denied},
+    tree::{parents, walk, with_path},
 };
 
 /// Temporary name of a file while it is being written.
-pub(super) const DRAFT: &str = ".sidecar-up-draft";
+pub(super) const TEMPORARY_NAME: &str = ".sidecar-up-draft";
 
 /// Maximum size of a file that root reads for the login user.
 const READ_BYTES_MAX: u64 = 256 << 20;
 
 /// A directory to which file operations are confined.
 #[derive(Debug)]
-pub(super) struct Root {
+pub(super) struct ConfinedDirectory {
     directory: PathBuf,
     /// The paths at which `up` has put a file or link, or is about to.
     managed: BTreeSet<String>,
 }
 
-impl Root {
+impl ConfinedDirectory {
     pub(super) fn new(directory: PathBuf, managed: BTreeSet<String>) -> Self {
         Self { directory, managed }
     }
@@ -54,7 +54,7 @@ impl Root {
         Ok((!is_redirected).then(|| self.directory.join(path)))
     }
 
-    pub(super) fn content(&self, path: &str) -> io::Result<Option<Content>> {
+    pub(super) fn content(&self, path: &str) -> io::Result<Option<FileContent>> {
         self.resolve(path)?
             .map_or(Ok(None), |file| content_of(&file))
     }
@@ -66,12 +66,12 @@ impl Root {
                  project"
             ))
         })?;
-        change(&Operation::Put { path: file, mode }, source)
+        perform_or_sudo(&FileOperation::Put { path: file, mode }, source)
     }
 
     pub(super) fn remove(&self, path: &str) -> io::Result<()> {
         self.resolve(path)?.map_or(Ok(()), |file| {
-            change(&Operation::Remove(file), &mut io::empty())
+            perform_or_sudo(&FileOperation::Remove(file), &mut io::empty())
         })
     }
 
@@ -90,8 +90,8 @@ impl Root {
             {
                 // Ignore failure: it may be a symlink or mount point, or contain files that this
                 // user cannot see.
-                let _ = change(
-                    &Operation::RemoveEmptyDirectory(directory),
+                let _ = perform_or_sudo(
+                    &FileOperation::RemoveEmptyDirectory(directory),
                     &mut io::empty(),
                 );
             }
@@ -100,29 +100,35 @@ impl Root {
 }
 
 /// Carries out an operation with the privileges of this process.
-pub fn perform(operation: &Operation, input: &mut dyn Read) -> io::Result<()> {
+pub fn perform(operation: &FileOperation, input: &mut dyn Read) -> io::Result<()> {
     match operation {
-        Operation::Read(path) => {
+        FileOperation::Read(path) => {
             let mut file = content::open(path)?.take(READ_BYTES_MAX);
             if io::copy(&mut file, &mut io::stdout())? == READ_BYTES_MAX {
-                return Err(at(path)(io::ErrorKind::FileTooLarge.into()));
+                return Err(with_path(path)(io::ErrorKind::FileTooLarge.into()));
             }
             io::stdout().flush()
         }
-        Operation::Identify(path) => {
-            writeln!(io::stdout(), "{}", json::encode_text(&Content::of(path)?))
+        FileOperation::Identify(path) => {
+            writeln!(
+                io::stdout(),
+                "{}",
+                json::encode_text(&FileContent::from_path(path)?)
+            )
         }
-        Operation::Put { path, mode } => put(path, input, *mode),
-        Operation::Remove(path) => remove(path),
-        Operation::RemoveEmptyDirectory(path) => fs::remove_dir(path).map_err(at(path)),
+        FileOperation::Put { path, mode } => put(path, input, *mode),
+        FileOperation::Remove(path) => remove(path),
+        FileOperation::RemoveEmptyDirectory(path) => fs::remove_dir(path).map_err(with_path(path)),
     }
 }
 
-fn change(operation: &Operation, input: &mut dyn Read) -> io::Result<()> {
+fn perform_or_sudo(operation: &FileOperation, input: &mut dyn Read) -> io::Result<()> {
     let needs_root = match operation {
-        Operation::Put { path, .. } => is_locked(path) || has_foreign_owner(path),
-        Operation::Remove(path) | Operation::RemoveEmptyDirectory(path) => is_locked(path),
-        Operation::Read(_) | Operation::Identify(_) => false,
+        FileOperation::Put { path, .. } => is_parent_read_only(path) || has_foreign_owner(path),
+        FileOperation::Remove(path) | FileOperation::RemoveEmptyDirectory(path) => {
+            is_parent_read_only(path)
+        }
+        FileOperation::Read(_) | FileOperation::Identify(_) => false,
     };
     match needs_root && can_sudo() {
         true => operation.run_as_root(input).map(drop),
@@ -131,8 +137,8 @@ fn change(operation: &Operation, input: &mut dyn Read) -> io::Result<()> {
 }
 
 /// Whether this user may not create or delete a file at a path.
-pub(super) fn is_locked(path: &Path) -> bool {
-    path.parent().is_some_and(is_denied)
+pub(super) fn is_parent_read_only(path: &Path) -> bool {
+    path.parent().is_some_and(is_write_denied)
 }
 
 /// Opens a project file, with sudo if needed: it may be a secret that only a container's user can
@@ -140,17 +146,17 @@ pub(super) fn is_locked(path: &Path) -> bool {
 pub(super) fn open(path: &Path) -> io::Result<Box<dyn Read>> {
     match content::open(path) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied && can_sudo() => {
-            let bytes = Operation::Read(path.to_owned()).run_as_root(&mut io::empty())?;
+            let bytes = FileOperation::Read(path.to_owned()).run_as_root(&mut io::empty())?;
             Ok(Box::new(io::Cursor::new(bytes)))
         }
         outcome => outcome,
     }
 }
 
-pub(super) fn content_of(path: &Path) -> io::Result<Option<Content>> {
-    match Content::of(path) {
+pub(super) fn content_of(path: &Path) -> io::Result<Option<FileContent>> {
+    match FileContent::from_path(path) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied && can_sudo() => {
-            let answer = Operation::Identify(path.to_owned()).run_as_root(&mut io::empty())?;
+            let answer = FileOperation::Identify(path.to_owned()).run_as_root(&mut io::empty())?;
             Ok(serde_json::from_slice(&answer)?)
         }
         outcome => outcome,
@@ -160,7 +166,7 @@ pub(super) fn content_of(path: &Path) -> io::Result<Option<Content>> {
 /// Replaces a file atomically, so that a container which mounts it keeps the old version. The file
 /// keeps its owner. A new file gets its directory's owner, even under `sudo`.
 fn put(path: &Path, source: &mut dyn Read, mode: u32) -> io::Result<()> {
-    let draft = path.with_file_name(DRAFT);
+    let draft = path.with_file_name(TEMPORARY_NAME);
     let write = || {
         let directory = path.parent().unwrap_or(path);
         make_directory(directory)?;
@@ -170,7 +176,7 @@ fn put(path: &Path, source: &mut dyn Read, mode: u32) -> io::Result<()> {
         }
         let replaces = !is_new && path.is_file();
         let owner = if replaces { path } else { directory };
-        if mode == LINK {
+        if mode == SYMLINK_MODE {
             remove(&draft)?;
             symlink(io::read_to_string(source)?, &draft)?;
             copy_owner(owner, &draft);
@@ -184,14 +190,14 @@ fn put(path: &Path, source: &mut dyn Read, mode: u32) -> io::Result<()> {
         if replaces {
             draft.sync()?;
         }
-        draft.put_in_place(path)
+        draft.persist(path)
     };
-    write().map_err(at(path))
+    write().map_err(with_path(path))
 }
 
 fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
-        Err(error) if !is_absence(&error) => Err(at(path)(error)),
+        Err(error) if !is_not_found(&error) => Err(with_path(path)(error)),
         _ => Ok(()),
     }
 }

@@ -7,20 +7,20 @@ use problem::Problem;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    content::{Content, EXECUTABLE, LINK},
-    manifest::Entry,
+    content::{EXECUTABLE, FileContent, SYMLINK_MODE},
+    manifest::ManifestEntry,
     sqlite::DatabaseUse,
     tree::is_placeholder,
 };
 
 /// The facts about one path.
 #[derive(Debug)]
-pub(super) struct Case<'a> {
+pub(super) struct FileFacts<'a> {
     pub(super) path: &'a str,
     /// The file's entry in this release. `old` is its entry in the last release that the host got.
-    pub(super) new: Option<&'a Entry>,
-    pub(super) old: Option<&'a Entry>,
-    pub(super) found: Option<&'a Content>,
+    pub(super) new: Option<&'a ManifestEntry>,
+    pub(super) old: Option<&'a ManifestEntry>,
+    pub(super) found: Option<&'a FileContent>,
     /// Whether an earlier run uploaded the `found` content, or was allowed to replace it.
     pub(super) was_sent: bool,
     pub(super) is_included: bool,
@@ -29,12 +29,12 @@ pub(super) struct Case<'a> {
     pub(super) is_mounted_read_write: bool,
     /// A service that mounts this very file without `:ro`.
     pub(super) file_writer: Option<&'a str>,
-    pub(super) writable: Option<Writable<'a>>,
+    pub(super) writable: Option<WritableMount<'a>>,
 }
 
 /// A mount in which a service may store data.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Writable<'a> {
+pub(super) struct WritableMount<'a> {
     pub(super) path: &'a str,
     pub(super) service: &'a str,
     pub(super) is_used_here: bool,
@@ -45,14 +45,14 @@ pub(super) struct Writable<'a> {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum FileAction {
     Keep,
     /// The file is neither uploaded nor recorded.
     Withhold,
     /// Writes this content, or deletes the file if `None`.
-    Put(Option<Content>),
+    Put(Option<FileContent>),
     /// Backs up content that only the host has, and then replaces it.
-    Displace(Content),
+    Displace(FileContent),
 }
 
 /// A reason to refuse the release, or to warn.
@@ -68,7 +68,7 @@ pub struct Conflict {
 
 impl Conflict {
     /// Whether this conflict duplicates `other`, as for a second file in the same data directory.
-    pub(super) fn repeats(&self, other: &Self) -> bool {
+    pub(super) fn duplicates(&self, other: &Self) -> bool {
         let (own, theirs) = (&self.problem, &other.problem);
         own == theirs || (!own.subject.is_empty() && own.subject == theirs.subject)
     }
@@ -86,45 +86,52 @@ impl From<Problem> for Conflict {
 
 const PART: &str = "files";
 
-impl Case<'_> {
+impl FileFacts<'_> {
     /// Decides what to do with the file. If there is a conflict, the verdict applies only once that
     /// is resolved.
-    pub(super) fn judge(&self, is_in_git: &dyn Fn(&str) -> bool) -> (Verdict, Option<Conflict>) {
-        let wanted = self.wanted();
+    pub(super) fn decide(
+        &self,
+        is_in_git: &dyn Fn(&str) -> bool,
+    ) -> (FileAction, Option<Conflict>) {
+        let wanted = self.wanted_content();
         if let Some(mount) = self.writable
-            && let Some(judged) = self.judge_writable(mount, wanted.as_ref())
+            && let Some(judged) = self.decide_in_writable_mount(mount, wanted.as_ref())
         {
             return judged;
         }
         if wanted.as_ref() == self.found {
-            return (Verdict::Keep, None);
+            return (FileAction::Keep, None);
         }
         if let Some(problem) = self.risk_to_live_data() {
-            return (Verdict::Keep, Some(problem.into()));
+            return (FileAction::Keep, Some(problem.into()));
         }
-        let is_lost = |found: &&Content| wanted.as_ref().is_none_or(|wanted| wanted.id != found.id);
+        let is_lost =
+            |found: &&FileContent| wanted.as_ref().is_none_or(|wanted| wanted.id != found.id);
         let Some(found) = self
             .found
             .filter(is_lost)
             .filter(|found| self.was_sent || !is_in_git(&found.id))
         else {
-            return (Verdict::Put(wanted), None);
+            return (FileAction::Put(wanted), None);
         };
         if let Some(new) = self.new.filter(|_| !self.was_sent) {
             if let Some(service) = self.file_writer
                 && self.old.is_some_and(|old| old.content == new.content)
             {
-                return (Verdict::Keep, Some(self.kept_as_data(service).into()));
+                return (
+                    FileAction::Keep,
+                    Some(self.kept_as_data_warning(service).into()),
+                );
             }
             if self.is_included
                 && new.sender.is_none()
                 && self.writable.is_none_or(|mount| mount.is_untouched)
                 && let Some(wanted) = wanted
             {
-                return (Verdict::Displace(wanted), None);
+                return (FileAction::Displace(wanted), None);
             }
         }
-        (Verdict::Put(wanted), self.loss(found))
+        (FileAction::Put(wanted), self.overwrite_conflict(found))
     }
 
     /// Protects a file that a service uses for data. A copy in Git does not make it disposable.
@@ -150,7 +157,7 @@ impl Case<'_> {
         ))
     }
 
-    fn kept_as_data(&self, service: &str) -> Problem {
+    fn kept_as_data_warning(&self, service: &str) -> Problem {
         Problem::warning(
             PART,
             format!(
@@ -167,10 +174,11 @@ impl Case<'_> {
 
     /// Returns the content that the file should have. It keeps its permissions on the host, unless
     /// the release changes them.
-    fn wanted(&self) -> Option<Content> {
+    fn wanted_content(&self) -> Option<FileContent> {
         let mut wanted = self.new?.content.clone();
         let is_changed = self.old.is_some_and(|old| old.content.mode != wanted.mode);
-        let is_alike = |found: &&Content| (found.mode ^ wanted.mode) & (LINK | EXECUTABLE) == 0;
+        let is_alike =
+            |found: &&FileContent| (found.mode ^ wanted.mode) & (SYMLINK_MODE | EXECUTABLE) == 0;
         if let Some(found) = self.found.filter(is_alike).filter(|_| !is_changed) {
             wanted.mode = found.mode;
         }
@@ -179,14 +187,14 @@ impl Case<'_> {
 
     /// Decides on a file in a writable mount. Returns `None` for configuration that merely lacks
     /// `:ro`.
-    fn judge_writable(
+    fn decide_in_writable_mount(
         &self,
-        mount: Writable<'_>,
-        wanted: Option<&Content>,
-    ) -> Option<(Verdict, Option<Conflict>)> {
+        mount: WritableMount<'_>,
+        wanted: Option<&FileContent>,
+    ) -> Option<(FileAction, Option<Conflict>)> {
         let (path, directory) = (self.path, mount.path);
         let Some(new) = self.new else {
-            return (mount.data.is_some() || !self.was_sent).then_some((Verdict::Keep, None));
+            return (mount.data.is_some() || !self.was_sent).then_some((FileAction::Keep, None));
         };
         let is_missed =
             mount.is_used_here && wanted != self.found && !is_placeholder(Path::new(path));
@@ -207,17 +215,17 @@ impl Case<'_> {
             let is_edited =
                 mount.is_untouched && self.found.is_some_and(|found| found.id != new.content.id);
             let problem = if mount.data.is_some() && !is_edited {
-                problem.demoted()
+                problem.into_warning()
             } else {
                 problem
             };
-            return Some((Verdict::Withhold, is_missed.then(|| problem.into())));
+            return Some((FileAction::Withhold, is_missed.then(|| problem.into())));
         }
         let is_same_release = self.old.is_some_and(|old| old.content == new.content);
         let is_changed_by_service =
             !self.was_sent && (self.found.is_some() || mount.data.is_some());
         if wanted == self.found || (is_same_release && is_changed_by_service) {
-            return Some((Verdict::Keep, None));
+            return Some((FileAction::Keep, None));
         }
         let what = format!("{path} would be uploaded into a data directory");
         let problem = Problem::failed(PART, what)
@@ -232,10 +240,10 @@ impl Case<'_> {
                  holds code or templates, mount it with :ro or set `{service}: {{data: false}}` \
                  under `services`"
             ));
-        Some((Verdict::Withhold, is_missed.then(|| problem.into())))
+        Some((FileAction::Withhold, is_missed.then(|| problem.into())))
     }
 
-    fn loss(&self, found: &Content) -> Option<Conflict> {
+    fn overwrite_conflict(&self, found: &FileContent) -> Option<Conflict> {
         let path = self.path;
         if !self.was_sent {
             let verb = if self.new.is_some() {
@@ -254,7 +262,7 @@ impl Case<'_> {
                      the host",
                 );
             let problem = match self.writable.filter(|_| self.is_included) {
-                Some(Writable { service, path, .. }) => problem.fix(format!(
+                Some(WritableMount { service, path, .. }) => problem.fix(format!(
                     "{service} may have written it; to keep the host's version, copy it into \
                      your checkout; if {path} holds no data and may be overwritten, mount it \
                      with :ro or set `{service}: {{data: false}}` under `services` in \

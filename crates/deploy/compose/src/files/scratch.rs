@@ -13,23 +13,23 @@ use std::{
 };
 
 use super::{
-    content::{self, is_absence},
-    tree::at,
+    content::{self, is_not_found},
+    tree::with_path,
 };
 
 pub const FILES: &str = "files";
 pub const VIEW: &str = "view";
 
 /// The names in one directory of the view that differ from the host's, each with the target of its link. `None` hides a name.
-type Targets = BTreeMap<OsString, Option<PathBuf>>;
+type LinkTargets = BTreeMap<OsString, Option<PathBuf>>;
 
 /// A private temporary directory, which is removed on drop.
 #[derive(Debug)]
-pub struct Scratch {
+pub struct ScratchDirectory {
     pub path: PathBuf,
 }
 
-impl Scratch {
+impl ScratchDirectory {
     /// Creates the directory, replacing anything that a killed run left at `path`.
     pub fn create(path: PathBuf) -> io::Result<Self> {
         remove_all(&path)?;
@@ -43,16 +43,16 @@ impl Scratch {
 
     /// Returns the view of a directory of the host. Entries can be changed there without any effect on the host.
     pub fn view(&self, directory: &Path) -> io::Result<PathBuf> {
-        self.view_with(directory, &Targets::new())
+        self.view_with(directory, &LinkTargets::new())
     }
 
     /// Makes each host path appear in the view as a symlink to its target, or hides it if the
     /// target is `None`.
-    pub(super) fn show(
+    pub(super) fn override_in_view(
         &self,
         paths: impl IntoIterator<Item = (PathBuf, Option<PathBuf>)>,
     ) -> io::Result<()> {
-        let mut directories = BTreeMap::<PathBuf, Targets>::new();
+        let mut directories = BTreeMap::<PathBuf, LinkTargets>::new();
         for (path, target) in paths {
             let directory = path.parent().unwrap_or(&path).to_owned();
             directories
@@ -65,29 +65,29 @@ impl Scratch {
             .try_for_each(|(directory, targets)| self.view_with(directory, targets).map(drop))
     }
 
-    fn view_with(&self, directory: &Path, targets: &Targets) -> io::Result<PathBuf> {
+    fn view_with(&self, directory: &Path, targets: &LinkTargets) -> io::Result<PathBuf> {
         let view = match directory.parent().zip(directory.file_name()) {
             Some((parent, name)) => self.view(parent)?.join(name),
             None => self.path.join(VIEW),
         };
         if view.is_symlink() {
-            fs::remove_file(&view).map_err(at(&view))?;
+            fs::remove_file(&view).map_err(with_path(&view))?;
         }
         if view.is_dir() {
             targets
                 .keys()
                 .try_for_each(|name| remove_all(&view.join(name)))?;
         } else {
-            fs::create_dir(&view).map_err(at(&view))?;
+            fs::create_dir(&view).map_err(with_path(&view))?;
             let entries = directory.read_dir().into_iter().flatten().flatten();
             for entry in entries.filter(|entry| !targets.contains_key(&entry.file_name())) {
-                symlink(entry.path(), view.join(entry.file_name())).map_err(at(&view))?;
+                symlink(entry.path(), view.join(entry.file_name())).map_err(with_path(&view))?;
             }
         }
         for (name, target) in targets {
             if let Some(target) = target {
                 let link = view.join(name);
-                symlink(target, &link).map_err(at(&link))?;
+                symlink(target, &link).map_err(with_path(&link))?;
             }
         }
         Ok(view)
@@ -97,12 +97,12 @@ impl Scratch {
 /// Removes a tree if it exists. For a symlink, removes only the link.
 fn remove_all(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
-        Err(error) if !is_absence(&error) => Err(at(path)(error)),
+        Err(error) if !is_not_found(&error) => Err(with_path(path)(error)),
         _ => Ok(()),
     }
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchDirectory {
     fn drop(&mut self) {
         // Ignore failure: the next run replaces the directory.
         let _ = fs::remove_dir_all(&self.path);

@@ -19,7 +19,7 @@ pub(super) enum DatabaseUse {
 impl DatabaseUse {
     /// Inspects the database that `path` is or belongs to. Journals from the checkout do not count
     /// as use on this host.
-    pub(super) fn of(root: &Path, path: &str, is_from_checkout: impl Fn(&str) -> bool) -> Self {
+    pub(super) fn detect(root: &Path, path: &str, is_from_checkout: impl Fn(&str) -> bool) -> Self {
         let suffixes = || JOURNALS.into_iter().chain([INDEX]);
         let database = suffixes()
             .find_map(|suffix| path.strip_suffix(suffix))

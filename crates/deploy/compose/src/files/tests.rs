@@ -11,12 +11,12 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::{
-    Mount,
-    content::{self, Content},
-    directory::{Directory, Event},
-    manifest::{Entry, Link, Manifest},
-    scratch::Scratch,
-    tree::{OWN_DIRECTORY, below, walk},
+    ProjectMount,
+    content::{self, FileContent},
+    directory::{DeployPhase, ProjectDirectory},
+    manifest::{Link, Manifest, ManifestEntry},
+    scratch::ScratchDirectory,
+    tree::{STATE_DIRECTORY, relative_path, walk},
     upload::Upload,
 };
 
@@ -48,12 +48,12 @@ fn write(path: &Path, text: &str) {
 /// The files and links in a directory.
 fn listing(root: &Path) -> BTreeMap<String, String> {
     let mut listing = BTreeMap::new();
-    for entry in walk(root, |path| !path.ends_with(OWN_DIRECTORY)) {
+    for entry in walk(root, |path| !path.ends_with(STATE_DIRECTORY)) {
         let (path, metadata) = &entry.unwrap();
         if !metadata.is_dir() {
             let link = fs::read_link(path).map(|target| format!("{ARROW}{}", target.display()));
             listing.insert(
-                below(root, path).unwrap(),
+                relative_path(root, path).unwrap(),
                 link.or_else(|_| fs::read_to_string(path)).unwrap(),
             );
         }
@@ -79,10 +79,10 @@ impl Site {
     }
 
     fn receive(&self, manifest: Manifest, checkout: &Path) -> Upload {
-        let scratch = Scratch::create(self.home.path().join("scratch")).unwrap();
+        let scratch = ScratchDirectory::create(self.home.path().join("scratch")).unwrap();
 
         let upload = Upload::begin(&self.root(), scratch, manifest).unwrap();
-        for entry in upload.lacking() {
+        for entry in upload.missing_files() {
             let source = content::open(&checkout.join(upload.offered_path(entry)));
             upload.accept(entry, &mut source.unwrap()).unwrap();
         }
@@ -99,9 +99,11 @@ impl Site {
         };
         for (&path, text) in files {
             write(&laptop.path().join(path), text);
-            let content = Content::of(&laptop.path().join(path)).unwrap().unwrap();
+            let content = FileContent::from_path(&laptop.path().join(path))
+                .unwrap()
+                .unwrap();
             let sender = (path == ".env").then(|| self.sender.to_owned());
-            manifest.entries.push(Entry {
+            manifest.entries.push(ManifestEntry {
                 path: path.into(),
                 content,
                 is_declared: self.has_git,
@@ -114,14 +116,14 @@ impl Site {
         for (path, text) in files.iter().filter(|(_, text)| !text.starts_with(ARROW)) {
             assert_eq!(&fs::read_to_string(view.join(path)).unwrap(), text);
         }
-        let mounts = [("web", "conf"), ("db", "data")].map(|(service, path)| Mount {
+        let mounts = [("web", "conf"), ("db", "data")].map(|(service, path)| ProjectMount {
             service: service.into(),
             path: path.into(),
             is_writable: service == "db",
-            ..Mount::default()
+            ..ProjectMount::default()
         });
         if let Some(conflict) = upload
-            .judge(&mounts, &["web", "db"], &["web", "db"])
+            .plan_changes(&mounts, &["web", "db"], &["web", "db"])
             .first()
         {
             return Err(conflict.problem.what.clone());
@@ -130,10 +132,10 @@ impl Site {
         Ok(())
     }
 
-    fn follow(&self, event: Event) {
-        Directory::open(&self.root())
+    fn follow(&self, event: DeployPhase) {
+        ProjectDirectory::open(&self.root())
             .unwrap()
-            .follow(event, None)
+            .apply_phase(event, None)
             .unwrap();
     }
 }
@@ -150,12 +152,12 @@ const PATHS: [&str; 5] = [
 enum Action {
     /// Deploys a version (or none) of each path but the last. The events may stop early, as after a
     /// kill.
-    Release(Vec<Option<u8>>, Vec<Event>),
+    Release(Vec<Option<u8>>, Vec<DeployPhase>),
     WriteOnHost(usize),
 }
 
-fn events() -> impl Strategy<Value = Vec<Event>> {
-    use Event::*;
+fn events() -> impl Strategy<Value = Vec<DeployPhase>> {
+    use DeployPhase::*;
     prop::sample::select(vec![
         vec![],
         vec![Start],
@@ -195,14 +197,14 @@ proptest! {
                 continue;
             }
             events.iter().for_each(|event| site.follow(*event));
-            if events.contains(&Event::Success) {
+            if events.contains(&DeployPhase::Success) {
                 passed.clone_from(&release);
             }
             for (path, before) in PATHS.into_iter().zip(before) {
                 let expected = match events.last() {
                     _ if of_host.contains(&path) || (path.starts_with("data") && of_host.contains(&"data/rows")) => before,
                     _ if path == "code" => release.get(path).cloned(),
-                    Some(Event::Rollback) => passed.get(path).cloned(),
+                    Some(DeployPhase::Rollback) => passed.get(path).cloned(),
                     Some(_) => release.get(path).cloned(),
                     None => continue,
                 };
@@ -244,12 +246,12 @@ proptest! {
         for (mounted, code, events) in releases {
             site.send(&mounted.clone().into_iter().chain(code.clone()).collect()).unwrap();
             events.iter().for_each(|event| site.follow(*event));
-            if events.contains(&Event::Success) {
+            if events.contains(&DeployPhase::Success) {
                 passed.clone_from(&mounted);
             }
             let (mut found, mut expected) = (listing(site.home.path()), untouched.clone());
             let mounted = match events.last() {
-                Some(Event::Rollback) => passed.clone(),
+                Some(DeployPhase::Rollback) => passed.clone(),
                 Some(_) => mounted,
                 None => {
                     found.retain(|path, _| !path.starts_with("shop/conf/"));
@@ -270,7 +272,7 @@ fn link_made_on_the_host_is_followed() {
     write(&site.root().join("conf"), "-> ../disk");
     for name in ["conf/a", "conf/b"] {
         site.send(&files(&[(name, "1")])).unwrap();
-        site.follow(Event::Success);
+        site.follow(DeployPhase::Success);
     }
     assert_eq!(listing(&disk), [("b".into(), "1".into())].into());
 }
@@ -312,10 +314,12 @@ fn secret_behind_a_link_is_sent_only_within_the_project() {
         let (site, laptop) = (Site::new(), Site::new());
         write(&laptop.root().join("secrets"), &format!("{ARROW}{target}"));
         write(&laptop.root().join(target).join("key"), "1");
-        let entries = ["secrets", "secrets/key"].map(|path| Entry {
+        let entries = ["secrets", "secrets/key"].map(|path| ManifestEntry {
             path: path.into(),
-            content: Content::of(&laptop.root().join(path)).unwrap().unwrap(),
-            ..Entry::default()
+            content: FileContent::from_path(&laptop.root().join(path))
+                .unwrap()
+                .unwrap(),
+            ..ManifestEntry::default()
         });
         let manifest = Manifest {
             entries: entries.into(),
@@ -327,7 +331,7 @@ fn secret_behind_a_link_is_sent_only_within_the_project() {
         };
         let mut upload = site.receive(manifest, &laptop.root());
         upload.view().unwrap();
-        assert_eq!(upload.judge(&[], &[], &[]).is_empty(), is_inside);
+        assert_eq!(upload.plan_changes(&[], &[], &[]).is_empty(), is_inside);
         upload.install().unwrap();
         assert_eq!(site.read("secrets/key").is_some(), is_inside);
     }
@@ -355,8 +359,8 @@ fn walk_keeps_the_released_order() {
     for path in ["a/1", "a/2", "a.txt", "B", "c"] {
         write(&root.path().join(path), "");
     }
-    let paths =
-        walk(root.path(), |_| true).map(|entry| below(root.path(), &entry.unwrap().0).unwrap());
+    let paths = walk(root.path(), |_| true)
+        .map(|entry| relative_path(root.path(), &entry.unwrap().0).unwrap());
     assert_eq!(
         Vec::from_iter(paths),
         ["", "c", "a.txt", "a", "a/2", "a/1", "B"]
@@ -367,12 +371,12 @@ fn walk_keeps_the_released_order() {
 fn mounted_file_waits_for_the_turn_of_its_service() {
     let site = Site::new();
     site.send(&files(&[("conf/a", "1")])).unwrap();
-    site.follow(Event::Success);
+    site.follow(DeployPhase::Success);
     site.send(&files(&[("conf/a", "2")])).unwrap();
     for (service, text) in [("db", "1"), ("web", "2")] {
-        Directory::open(&site.root())
+        ProjectDirectory::open(&site.root())
             .unwrap()
-            .follow(Event::Start, Some(&[service]))
+            .apply_phase(DeployPhase::Start, Some(&[service]))
             .unwrap();
         assert_eq!(site.read("conf/a").unwrap(), text);
     }
@@ -424,15 +428,15 @@ fn emptied_directories_go_unless_a_container_mounts_them() {
     let site = Site::new();
     site.send(&files(&[("conf/1_init/up.sql", "1"), ("docs/old/a", "1")]))
         .unwrap();
-    site.follow(Event::Success);
+    site.follow(DeployPhase::Success);
     site.send(&files(&[("code", "1")])).unwrap();
-    site.follow(Event::Start);
+    site.follow(DeployPhase::Start);
     let exists = |path| site.root().join(path).exists();
     assert_eq!(
         ["conf", "conf/1_init", "docs"].map(exists),
         [true, false, false]
     );
-    site.follow(Event::Rollback);
+    site.follow(DeployPhase::Rollback);
     assert!(exists("conf/1_init/up.sql"));
 }
 

@@ -9,14 +9,14 @@ use std::{
 use walkdir::WalkDir;
 
 /// The subdirectory of the project in which `sidecar up` keeps its state.
-pub const OWN_DIRECTORY: &str = ".sidecar-up";
+pub const STATE_DIRECTORY: &str = ".sidecar-up";
 /// Files used to keep an otherwise empty directory in version control.
 const PLACEHOLDERS: [&str; 4] = [".gitignore", ".gitkeep", ".keep", "README.md"];
 /// Entries that a file system, a tool or sidecar creates next to a service's files.
 const BY_PRODUCTS: [&str; 9] = [
     ".env",
     ".git",
-    OWN_DIRECTORY,
+    STATE_DIRECTORY,
     "__pycache__",
     "compose.override.yaml",
     "compose.sidecar.yaml",
@@ -25,7 +25,7 @@ const BY_PRODUCTS: [&str; 9] = [
     "node_modules",
 ];
 
-type Entry = io::Result<(PathBuf, Metadata)>;
+type WalkEntry = io::Result<(PathBuf, Metadata)>;
 
 pub fn is_placeholder(path: &Path) -> bool {
     PLACEHOLDERS.iter().any(|name| path.ends_with(name))
@@ -40,7 +40,7 @@ pub fn may_be_data(path: &Path) -> bool {
 ///
 /// Each directory is listed in descending order of names, which the checksum of a move depends on. Entries that vanish meanwhile
 /// are skipped, since a running database deletes files all the time.
-pub fn walk(root: &Path, is_wanted: impl Fn(&Path) -> bool) -> impl Iterator<Item = Entry> {
+pub fn walk(root: &Path, is_wanted: impl Fn(&Path) -> bool) -> impl Iterator<Item = WalkEntry> {
     entries(
         WalkDir::new(root).sort_by(|one, other| other.file_name().cmp(one.file_name())),
         is_wanted,
@@ -48,11 +48,11 @@ pub fn walk(root: &Path, is_wanted: impl Fn(&Path) -> bool) -> impl Iterator<Ite
 }
 
 /// Lists up to `limit` entries that may be data, in any order. Unlike [`walk`], it is cheap in a huge directory.
-pub fn sample(root: &Path, limit: usize) -> impl Iterator<Item = Entry> {
+pub fn sample(root: &Path, limit: usize) -> impl Iterator<Item = WalkEntry> {
     entries(WalkDir::new(root), may_be_data).take(limit)
 }
 
-fn entries(tree: WalkDir, is_wanted: impl Fn(&Path) -> bool) -> impl Iterator<Item = Entry> {
+fn entries(tree: WalkDir, is_wanted: impl Fn(&Path) -> bool) -> impl Iterator<Item = WalkEntry> {
     tree.follow_root_links(false)
         .into_iter()
         .filter_entry(move |entry| entry.depth() == 0 || is_wanted(entry.path()))
@@ -67,12 +67,12 @@ fn entries(tree: WalkDir, is_wanted: impl Fn(&Path) -> bool) -> impl Iterator<It
 
 fn unless_vanished(error: walkdir::Error) -> Option<io::Error> {
     let (path, is_root) = (error.path().map(Path::to_owned), error.depth() == 0);
-    let error = at(&path.unwrap_or_default())(error.into_io_error()?);
+    let error = with_path(&path.unwrap_or_default())(error.into_io_error()?);
     (is_root || error.kind() != io::ErrorKind::NotFound).then_some(error)
 }
 
 /// Like [`walk`], without the directories.
-pub fn files(root: &Path, is_wanted: impl Fn(&Path) -> bool) -> impl Iterator<Item = Entry> {
+pub fn files(root: &Path, is_wanted: impl Fn(&Path) -> bool) -> impl Iterator<Item = WalkEntry> {
     walk(root, is_wanted).filter(|entry| !matches!(entry, Ok((_, metadata)) if metadata.is_dir()))
 }
 
@@ -82,12 +82,12 @@ pub(super) fn parents(path: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Returns a function that prefixes an I/O error with `path`.
-pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
+pub fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
 /// Returns `path` relative to `root`, in the form that messages and manifests use.
-pub fn below(root: &Path, path: &Path) -> Option<String> {
+pub fn relative_path(root: &Path, path: &Path) -> Option<String> {
     Some(path.strip_prefix(root).ok()?.to_str()?.to_owned())
 }
 

@@ -11,46 +11,50 @@ use std::{
 };
 
 use problem::Problem;
-use sys::text::some_of;
+use sys::text::format_list;
 
 use super::{
-    content::{self, Content},
-    directory::{BACKUPS, Change, Directory, Record},
+    content::{self, FileContent},
+    directory::{BACKUPS_DIRECTORY, FileChange, ProjectDirectory, UploadRecord},
     git,
-    manifest::{Entry, LinkedEntry, Manifest},
-    mount::Mount,
+    manifest::{LinkedEntry, Manifest, ManifestEntry},
+    mount::ProjectMount,
     privileged::{can_sudo, has_foreign_owner},
-    root::{self, DRAFT, Root, content_of},
-    rule::{Case, Conflict, Verdict, Writable},
-    scratch::{FILES, Scratch},
-    tree::{OWN_DIRECTORY, below, files, is_placeholder, may_be_data, parents},
+    root::{self, ConfinedDirectory, TEMPORARY_NAME, content_of},
+    rule::{Conflict, FileAction, FileFacts, WritableMount},
+    scratch::{FILES, ScratchDirectory},
+    tree::{STATE_DIRECTORY, files, is_placeholder, may_be_data, parents, relative_path},
 };
 
 #[derive(Debug)]
 pub struct Upload {
     /// The project's directory, with its record as of the start of the upload.
-    pub directory: Directory,
-    pub scratch: Scratch,
+    pub directory: ProjectDirectory,
+    pub scratch: ScratchDirectory,
     /// The commit of the checkout.
     pub commit: Option<String>,
     /// The project directory. `received` is the copy of the release in the scratch directory.
-    installed: Root,
-    received: Root,
+    installed: ConfinedDirectory,
+    received: ConfinedDirectory,
     manifest: Manifest,
     linked: Vec<LinkedEntry>,
     /// The host's content at each path of this release and the previous one. An unreadable file has
     /// no ID.
-    found: Vec<(String, Option<Content>)>,
+    found: Vec<(String, Option<FileContent>)>,
     /// The planned changes, each with whether it is deferred until its services are deployed.
-    changes: Vec<(Change, bool)>,
+    changes: Vec<(FileChange, bool)>,
     /// The host's own files that files under `include` replace.
     displaced: Vec<String>,
     is_installed: bool,
 }
 
 impl Upload {
-    pub fn begin(root: &Path, scratch: Scratch, mut manifest: Manifest) -> io::Result<Self> {
-        let mut directory = Directory::open(root)?;
+    pub fn begin(
+        root: &Path,
+        scratch: ScratchDirectory,
+        mut manifest: Manifest,
+    ) -> io::Result<Self> {
+        let mut directory = ProjectDirectory::open(root)?;
         // Version 0.6.0 recorded paths without resolving symlinks.
         directory.record.manifest.resolve_links();
         let linked = manifest.resolve_links();
@@ -64,7 +68,7 @@ impl Upload {
         }
         manifest
             .entries
-            .retain(|entry| !Path::new(&entry.path).starts_with(OWN_DIRECTORY));
+            .retain(|entry| !Path::new(&entry.path).starts_with(STATE_DIRECTORY));
         manifest
             .environment
             .fill_from(&directory.record.variables());
@@ -73,7 +77,7 @@ impl Upload {
         if old.project.is_empty() {
             paths.extend(outdated_links(root, &manifest));
         }
-        let installed = Root::new(root.to_owned(), paths.clone());
+        let installed = ConfinedDirectory::new(root.to_owned(), paths.clone());
         let mut found = Vec::new();
         for path in paths {
             let file = installed.resolve(&path)?;
@@ -93,8 +97,9 @@ impl Upload {
                 (Err(_), _)
                     if is_relocated(root, &path, directory.last_saved()) && file.is_some() => {}
                 _ => {
-                    let content =
-                        file.and_then(|file| find(&file, manifest.entry(&path), &directory.record));
+                    let content = file.and_then(|file| {
+                        read_host_content(&file, manifest.entry(&path), &directory.record)
+                    });
                     found.push((path, content));
                 }
             }
@@ -102,7 +107,7 @@ impl Upload {
         Ok(Self {
             directory,
             installed,
-            received: Root::new(scratch.path.join(FILES), manifest.paths().collect()),
+            received: ConfinedDirectory::new(scratch.path.join(FILES), manifest.paths().collect()),
             scratch,
             manifest,
             linked,
@@ -115,14 +120,14 @@ impl Upload {
     }
 
     /// The release's files, each with the content that the host currently has.
-    fn entries(&self) -> impl Iterator<Item = (&Entry, Option<&Content>)> {
+    fn entries(&self) -> impl Iterator<Item = (&ManifestEntry, Option<&FileContent>)> {
         self.found
             .iter()
             .filter_map(|(path, found)| Some((self.manifest.entry(path)?, found.as_ref())))
     }
 
     /// The files whose content the host lacks.
-    pub fn lacking(&self) -> Vec<&Entry> {
+    pub fn missing_files(&self) -> Vec<&ManifestEntry> {
         let lacking = self
             .entries()
             .filter(|(entry, found)| found.is_none_or(|found| found.id != entry.content.id));
@@ -130,7 +135,7 @@ impl Upload {
     }
 
     /// The path under which the sender knows a file.
-    pub fn offered_path<'a>(&'a self, entry: &'a Entry) -> &'a str {
+    pub fn offered_path<'a>(&'a self, entry: &'a ManifestEntry) -> &'a str {
         let mut linked = self.linked.iter();
         let linked = linked.find(|linked| linked.real_path.as_ref() == Some(&entry.path));
         &linked
@@ -140,7 +145,7 @@ impl Upload {
     }
 
     /// Stores a received file in the scratch directory, and verifies its blob ID.
-    pub fn accept(&self, entry: &Entry, bytes: &mut dyn Read) -> io::Result<()> {
+    pub fn accept(&self, entry: &ManifestEntry, bytes: &mut dyn Read) -> io::Result<()> {
         self.received.put(&entry.path, bytes, entry.content.mode)?;
         if self
             .received
@@ -164,32 +169,33 @@ impl Upload {
             .iter()
             .filter(|(path, found)| found.is_some() && self.manifest.entry(path).is_none());
         self.scratch
-            .show(deleted.map(|(path, _)| (root.join(path), None)))?;
+            .override_in_view(deleted.map(|(path, _)| (root.join(path), None)))?;
         let received = self
-            .lacking()
+            .missing_files()
             .into_iter()
-            .filter(|entry| entry.content.mode != content::LINK);
+            .filter(|entry| entry.content.mode != content::SYMLINK_MODE);
         let files = received.map(|entry| (entry, self.scratch.file(&entry.path)));
         // An unchanged link may lead to a changed file.
         let links = self
             .entries()
-            .filter(|(entry, _)| entry.content.mode == content::LINK)
+            .filter(|(entry, _)| entry.content.mode == content::SYMLINK_MODE)
             .map(|(entry, _)| {
                 let link = self.source(&entry.path);
                 (entry, fs::read_link(&link).unwrap_or(link))
             });
-        self.scratch.show(
+        self.scratch.override_in_view(
             links
                 .chain(files)
                 .map(|(entry, target)| (root.join(&entry.path), Some(target))),
         )?;
-        self.scratch.show([(root.join(OWN_DIRECTORY), None)])?;
-        let record = Record {
+        self.scratch
+            .override_in_view([(root.join(STATE_DIRECTORY), None)])?;
+        let record = UploadRecord {
             manifest: self.manifest.clone(),
             changes: Vec::new(),
             ..self.directory.record.clone()
         };
-        let view = Directory {
+        let view = ProjectDirectory {
             root: self.scratch.view(root)?,
             record,
         };
@@ -198,20 +204,24 @@ impl Upload {
     }
 
     /// The env files and secrets that only the host has.
-    pub fn own_files(&self) -> impl Iterator<Item = (&String, Content)> {
-        self.manifest
-            .absent
-            .iter()
-            .filter_map(|path| Some((path, behind_links(&self.directory.root.join(path))?)))
+    pub fn host_only_files(&self) -> impl Iterator<Item = (&String, FileContent)> {
+        self.manifest.absent.iter().filter_map(|path| {
+            Some((
+                path,
+                content_following_links(&self.directory.root.join(path))?,
+            ))
+        })
     }
 
     /// Copies the files that the host already had into the scratch directory, so that a build has
     /// all of them.
-    pub fn complete(&self) -> io::Result<()> {
+    pub fn copy_existing_files(&self) -> io::Result<()> {
         let of_release = self
             .entries()
             .map(|(entry, _)| (&entry.path, entry.content.mode));
-        let of_host = self.own_files().map(|(path, content)| (path, content.mode));
+        let of_host = self
+            .host_only_files()
+            .map(|(path, content)| (path, content.mode));
         for (path, mode) in of_release.chain(of_host) {
             let source = self.source(path);
             if self
@@ -219,7 +229,7 @@ impl Upload {
                 .resolve(path)?
                 .is_some_and(|copy| source != copy)
             {
-                let source = if mode == content::LINK {
+                let source = if mode == content::SYMLINK_MODE {
                     source
                 } else {
                     source.canonicalize().unwrap_or(source)
@@ -243,17 +253,22 @@ impl Upload {
 
     /// Decides what to do with each file, and returns the conflicts. `chosen` are the services
     /// placed on the host, and `running` those that run there now.
-    pub fn judge(&mut self, mounts: &[Mount], chosen: &[&str], running: &[&str]) -> Vec<Conflict> {
+    pub fn plan_changes(
+        &mut self,
+        mounts: &[ProjectMount],
+        chosen: &[&str],
+        running: &[&str],
+    ) -> Vec<Conflict> {
         let with_files = mounts.iter().filter(|mount| {
             mount.is_writable && self.found.iter().any(|(path, _)| mount.contains(path))
         });
         let data: Vec<_> = with_files
-            .filter_map(|mount| Some((&mount.path, self.data_in(&mount.path)?)))
+            .filter_map(|mount| Some((&mount.path, self.find_data_file(&mount.path)?)))
             .collect();
         let (mut conflicts, mut manifest) = (Vec::<Conflict>::new(), self.manifest.clone());
         for (path, found) in &self.found {
             let users = || mounts.iter().filter(|mount| mount.contains(path));
-            let case = Case {
+            let case = FileFacts {
                 path,
                 new: self.manifest.entry(path),
                 old: self.directory.record.manifest.entry(path),
@@ -267,7 +282,7 @@ impl Upload {
                 file_writer: users()
                     .find(|mount| mount.may_be_empty && mount.path == *path)
                     .map(|mount| &*mount.service),
-                writable: Mount::writable(mounts, path).map(|mount| Writable {
+                writable: ProjectMount::find_writable(mounts, path).map(|mount| WritableMount {
                     service: &mount.service,
                     path: &mount.path,
                     is_untouched: self.is_untouched(path, mount),
@@ -278,25 +293,25 @@ impl Upload {
                         .map(|(_, file)| &**file),
                 }),
             };
-            let (verdict, conflict) = case.judge(&|id| git::has(&self.directory.root, id));
+            let (verdict, conflict) = case.decide(&|id| git::has_object(&self.directory.root, id));
             conflicts.extend(conflict);
             record_verdict(&mut manifest, &case, &verdict);
             let after = match verdict {
-                Verdict::Put(after) => after,
-                Verdict::Displace(after) => {
+                FileAction::Put(after) => after,
+                FileAction::Displace(after) => {
                     self.displaced.push(path.clone());
                     Some(after)
                 }
-                Verdict::Keep
-                    if self.directory.record.unfinished(path).is_some()
+                FileAction::Keep
+                    if self.directory.record.unfinished_change(path).is_some()
                         && (case.was_sent || found.is_none()) =>
                 {
                     found.clone()
                 }
-                Verdict::Keep | Verdict::Withhold => continue,
+                FileAction::Keep | FileAction::Withhold => continue,
             };
             if found.is_none() && after.is_some() {
-                conflicts.extend(self.obstacle(path));
+                conflicts.extend(self.type_conflict(path));
             }
             conflicts.extend(self.missing_privilege(&case).map(Conflict::from));
             let users: Vec<_> = users().collect();
@@ -309,25 +324,25 @@ impl Upload {
         if !self.displaced.is_empty() {
             let what = format!(
                 "`include` in sidecar.yaml replaces the host's own {}; a backup is saved in \
-                 {OWN_DIRECTORY}/{BACKUPS}",
-                some_of(&self.displaced)
+                 {STATE_DIRECTORY}/{BACKUPS_DIRECTORY}",
+                format_list(&self.displaced)
             );
             conflicts.push(Problem::warning("files", what).into());
         }
         conflicts.extend(
             self.linked
                 .iter()
-                .filter_map(|linked| self.outside_file(linked)),
+                .filter_map(|linked| self.external_link_conflict(linked)),
         );
-        conflicts.dedup_by(|one, other| one.repeats(other));
+        conflicts.dedup_by(|one, other| one.duplicates(other));
         conflicts
     }
 
     /// Names a change that needs root, if the login user cannot use sudo.
-    fn missing_privilege(&self, case: &Case<'_>) -> Option<Problem> {
+    fn missing_privilege(&self, case: &FileFacts<'_>) -> Option<Problem> {
         let (path, file) = (case.path, self.directory.root.join(case.path));
         let is_private = case.found.is_some_and(|found| found.mode & 0o004 == 0);
-        let problem = if root::is_locked(&file) {
+        let problem = if root::is_parent_read_only(&file) {
             Problem::failed(
                 "files",
                 format!(
@@ -351,10 +366,13 @@ impl Upload {
 
     /// Reports a conflict if a file behind a symlink that leaves the project differs between the
     /// sender and the host.
-    fn outside_file(&self, LinkedEntry { offered, real_path }: &LinkedEntry) -> Option<Conflict> {
+    fn external_link_conflict(
+        &self,
+        LinkedEntry { offered, real_path }: &LinkedEntry,
+    ) -> Option<Conflict> {
         let path = &offered.path;
         let view = self.scratch.view(&self.directory.root).ok();
-        let on_host = view.and_then(|view| behind_links(&view.join(path)));
+        let on_host = view.and_then(|view| content_following_links(&view.join(path)));
         let differs = on_host.is_none_or(|content| content.id != offered.content.id);
         (real_path.is_none() && differs).then(|| {
             Problem::failed(
@@ -370,21 +388,21 @@ impl Upload {
         })
     }
 
-    /// Builds the [`Change`] for one file. It needs rollback support only if a running service
+    /// Builds the [`FileChange`] for one file. It needs rollback support only if a running service
     /// mounts the file.
     fn change(
         &self,
-        case: &Case<'_>,
-        after: Option<Content>,
-        users: &[&Mount],
+        case: &FileFacts<'_>,
+        after: Option<FileContent>,
+        users: &[&ProjectMount],
         chosen: &[&str],
         running: &[&str],
-    ) -> Change {
+    ) -> FileChange {
         let found = case.found.cloned();
         let before = self
             .directory
             .record
-            .unfinished(case.path)
+            .unfinished_change(case.path)
             .map_or(&found, |change| &change.before)
             .clone();
         let mut services: Vec<_> = users.iter().map(|mount| mount.service.clone()).collect();
@@ -399,7 +417,7 @@ impl Upload {
         // A placeholder shows that its directory is needed even when empty.
         let kept_directory =
             (!is_placeholder(Path::new(case.path))).then(|| innermost.cloned().unwrap_or_default());
-        Change {
+        FileChange {
             path: case.path.to_owned(),
             kept_directory,
             before,
@@ -411,7 +429,7 @@ impl Upload {
 
     /// Whether a file must be written before its service is deployed: Compose reads it, or its
     /// mount source is missing and would look like a data directory.
-    fn is_needed_at_once(&self, case: &Case<'_>, users: &[&Mount]) -> bool {
+    fn is_needed_at_once(&self, case: &FileFacts<'_>, users: &[&ProjectMount]) -> bool {
         case.new.is_some_and(|new| new.is_setting)
             || users
                 .iter()
@@ -420,7 +438,7 @@ impl Upload {
 
     /// Whether a file predates the service's first use of the mount, so that a user wrote it rather
     /// than a container.
-    fn is_untouched(&self, path: &str, mount: &Mount) -> bool {
+    fn is_untouched(&self, path: &str, mount: &ProjectMount) -> bool {
         let root = &self.directory.root;
         let (Ok(file), Ok(project)) = (root.join(path).metadata(), root.metadata()) else {
             return false;
@@ -448,34 +466,37 @@ impl Upload {
             .entry(path)
             .is_some_and(|entry| entry.is_declared)
             || self.directory.record.manifest.entry(path).is_some()
-            || self.directory.record.unfinished(path).is_some()
+            || self.directory.record.unfinished_change(path).is_some()
     }
 
     /// Finds a file that is not part of the project, which marks the mount as a data directory.
-    fn data_in(&self, mount: &str) -> Option<String> {
-        self.other_file(mount, may_be_data, |file| self.is_of_project(file))
+    fn find_data_file(&self, mount: &str) -> Option<String> {
+        self.first_unknown_file(mount, may_be_data, |file| self.is_of_project(file))
     }
 
     /// Finds the first file at or below `path` that `is_known` rejects. An unreadable directory is
     /// assumed to be a database's, and is returned too.
-    fn other_file(
+    fn first_unknown_file(
         &self,
         path: &str,
         counts: fn(&Path) -> bool,
         is_known: impl Fn(&str) -> bool,
     ) -> Option<String> {
         let real = self.directory.root.join(path).canonicalize().ok()?;
-        files(&real, |entry| counts(entry) && !entry.ends_with(DRAFT)).find_map(|file| {
+        files(&real, |entry| {
+            counts(entry) && !entry.ends_with(TEMPORARY_NAME)
+        })
+        .find_map(|file| {
             let Ok((file, _)) = file else {
                 return Some(path.to_owned());
             };
-            let name = format!("{path}/{}", below(&real, &file).unwrap_or_default());
+            let name = format!("{path}/{}", relative_path(&real, &file).unwrap_or_default());
             Some(name.trim_matches('/').to_owned()).filter(|name| !is_known(name))
         })
     }
 
     /// Reports a conflict if the host has a file where the release has a directory, or the reverse.
-    fn obstacle(&self, path: &str) -> Option<Conflict> {
+    fn type_conflict(&self, path: &str) -> Option<Conflict> {
         // A project symlink in the path will be replaced, so its target does not matter.
         self.installed.resolve(path).ok()??;
         let file = parents(path).find(|parent| self.directory.root.join(parent).is_file());
@@ -484,7 +505,7 @@ impl Upload {
         }
         let is_deleted =
             |file: &str| self.is_of_project(file) && self.manifest.entry(file).is_none();
-        let foreign = self.other_file(file.unwrap_or(path), |_| true, is_deleted)?;
+        let foreign = self.first_unknown_file(file.unwrap_or(path), |_| true, is_deleted)?;
         Some(
             Problem::failed(
                 "files",
@@ -500,7 +521,8 @@ impl Upload {
     /// Whether `path` contains only project files, in their previous or new version.
     pub fn has_only_project(&self, path: &str) -> bool {
         let is_unwritten = |file: &str| self.directory.is_from_checkout(file, &self.manifest);
-        self.other_file(path, |_| true, is_unwritten).is_none()
+        self.first_unknown_file(path, |_| true, is_unwritten)
+            .is_none()
     }
 
     /// The paths that `include` has sent before, and that this release lacks.
@@ -512,7 +534,7 @@ impl Upload {
 
     /// Stores this run's variable values in `record`, without changing its files or its list of
     /// variables.
-    pub fn store_variables(&self, record: &mut Record) {
+    pub fn store_variables(&self, record: &mut UploadRecord) {
         record.history.store(
             &mut record.manifest.environment,
             &self.manifest.environment,
@@ -521,13 +543,13 @@ impl Upload {
     }
 
     /// Whether [`Upload::install`] has anything to do.
-    pub fn is_due(&self) -> bool {
+    pub fn needs_install(&self) -> bool {
         !self.is_installed
             && (!self.changes.is_empty() || self.manifest != self.directory.record.manifest)
     }
 
     pub fn install(&mut self) -> io::Result<()> {
-        if !self.is_due() {
+        if !self.needs_install() {
             return Ok(());
         }
         let mut directory = self.directory.clone();
@@ -552,10 +574,10 @@ impl Upload {
             .iter()
             .try_for_each(|path| directory.back_up(path))?;
         self.store_variables(&mut directory.record);
-        let Record {
+        let UploadRecord {
             history, manifest, ..
         } = &mut directory.record;
-        history.change_list(&manifest.environment, &self.manifest.environment);
+        history.retain_unlisted(&manifest.environment, &self.manifest.environment);
         manifest.clone_from(&self.manifest);
         directory.record.changes = self
             .changes
@@ -574,7 +596,7 @@ impl Upload {
 }
 
 /// A directory that becomes a file or link, or the reverse, has to change together with the files in it. `changes` are sorted by path.
-fn align_type_changes(changes: &mut [(Change, bool)]) {
+fn align_type_changes(changes: &mut [(FileChange, bool)]) {
     let mut groups = BTreeMap::<usize, Vec<usize>>::new();
     for (index, (change, _)) in changes.iter().enumerate() {
         let position = |path: &str| {
@@ -627,12 +649,12 @@ fn is_relocated(root: &Path, path: &str, last_deploy: Option<SystemTime>) -> boo
 
 /// Updates the manifest for a verdict: drops a withheld file, and keeps the original sender of an
 /// unchanged secret.
-fn record_verdict(manifest: &mut Manifest, case: &Case<'_>, verdict: &Verdict) {
+fn record_verdict(manifest: &mut Manifest, case: &FileFacts<'_>, verdict: &FileAction) {
     let Ok(position) = manifest.position(case.path) else {
         return;
     };
     let entry = &mut manifest.entries[position];
-    if *verdict == Verdict::Withhold {
+    if *verdict == FileAction::Withhold {
         manifest.entries.remove(position);
     } else if let Some(old) = case.old.filter(|old| {
         old.content.id == entry.content.id && old.sender.is_some() && entry.sender.is_some()
@@ -643,19 +665,27 @@ fn record_verdict(manifest: &mut Manifest, case: &Case<'_>, verdict: &Verdict) {
 
 /// Reads the host's content of a file. A symlink made on the host whose target matches the release,
 /// such as a shared `.env`, counts as that file.
-fn find(file: &Path, new: Option<&Entry>, record: &Record) -> Option<Content> {
+fn read_host_content(
+    file: &Path,
+    new: Option<&ManifestEntry>,
+    record: &UploadRecord,
+) -> Option<FileContent> {
     // Without Git, the checkout may contain a whole database, so avoid a `sudo` call for each such
     // file.
     let may_be_data =
         new.is_some_and(|new| !new.is_declared && record.manifest.entry(&new.path).is_none());
-    let read = if may_be_data { Content::of } else { content_of };
-    let found = read(file).unwrap_or_else(|_| Some(Content::default()))?;
+    let read = if may_be_data {
+        FileContent::from_path
+    } else {
+        content_of
+    };
+    let found = read(file).unwrap_or_else(|_| Some(FileContent::default()))?;
     let linked = new
-        .filter(|new| found.mode == content::LINK && !record.was_sent(&new.path, &found))
-        .and_then(|new| behind_links(file).filter(|linked| linked.id == new.content.id));
+        .filter(|new| found.mode == content::SYMLINK_MODE && !record.was_sent(&new.path, &found))
+        .and_then(|new| content_following_links(file).filter(|linked| linked.id == new.content.id));
     linked.or(Some(found))
 }
 
-fn behind_links(path: &Path) -> Option<Content> {
+fn content_following_links(path: &Path) -> Option<FileContent> {
     content_of(&path.canonicalize().ok()?).ok()?
 }

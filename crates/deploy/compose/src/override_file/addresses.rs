@@ -9,23 +9,23 @@ use std::{
     str::FromStr,
 };
 
-use docker::Pool;
+use docker::IpamPool;
 use ipnet::IpNet;
 use problem::{Error, Problem};
 
-use crate::{override_file::override_entry::Entry, plan::Plan};
+use crate::{override_file::override_entry::OverrideEntry, plan::Plan};
 
 /// The fixed addresses of the stand-ins.
 #[derive(Debug, Default)]
-pub struct Addresses {
+pub struct StandInAddresses {
     /// Network and address, by the stand-in's name in the override file.
     given: HashMap<String, Vec<(String, IpAddr)>>,
     /// A network that has too few free addresses, if any.
     full: Option<String>,
 }
 
-impl Addresses {
-    pub fn of(plan: &Plan<'_>) -> Self {
+impl StandInAddresses {
+    pub fn assign(plan: &Plan<'_>) -> Self {
         let mut addresses = Self::default();
         for (network, settings) in &plan.project.networks {
             // Other hosts would choose the same addresses in a network that spans hosts.
@@ -51,21 +51,21 @@ impl Addresses {
     }
 
     /// Adds the addresses of a stand-in to its settings.
-    pub(crate) fn apply(&self, name: &str, mut settings: Entry) -> Entry {
+    pub(crate) fn apply(&self, name: &str, mut settings: OverrideEntry) -> OverrideEntry {
         for (network, address) in self.given.get(name).into_iter().flatten() {
             settings.set_address(network, *address);
         }
         settings
     }
 
-    fn add_pool(&mut self, plan: &Plan<'_>, network: &str, pool: &Pool) {
-        let Some(subnet) = parsed::<IpNet>(pool.subnet.as_deref()) else {
+    fn add_pool(&mut self, plan: &Plan<'_>, network: &str, pool: &IpamPool) {
+        let Some(subnet) = parse_optional::<IpNet>(pool.subnet.as_deref()) else {
             return;
         };
-        let range = parsed(pool.range.as_deref()).unwrap_or(subnet);
-        let fixed = plan.project.fixed_in(network);
+        let range = parse_optional(pool.range.as_deref()).unwrap_or(subnet);
+        let fixed = plan.project.static_addresses_in(network);
         let is_contested = fixed.iter().any(|address| range.contains(address));
-        let taken = &taken_in(plan, network, pool, subnet) | &fixed;
+        let taken = &used_addresses(plan, network, pool, subnet) | &fixed;
         let mut free = range
             .hosts()
             .rev()
@@ -79,7 +79,7 @@ impl Addresses {
                 .container(&name)
                 .filter(|container| container.is_stand_in);
             let is_in_place = plan
-                .lasting(&name)
+                .retained_container(&name)
                 .is_some_and(|container| usable(&container.addresses).is_some());
             let address = match container.and_then(|container| usable(&container.fixed_addresses)) {
                 Some(address) => Some(address),
@@ -106,10 +106,10 @@ fn stand_ins_in(plan: &Plan<'_>, network: &str, subnet: IpNet) -> Vec<String> {
             continue;
         };
         if plan.doubles.contains(name.as_str()) {
-            names.push(plan.double_of(name));
+            names.push(plan.adjacent_stand_in_name(name));
         }
         if plan.has_ingress(name) {
-            names.push(plan.ingress_of(name));
+            names.push(plan.ingress_name(name));
         }
         let has_address = plan.project.is_own_network(network)
             && attachment.has_fixed_address_like(subnet.addr());
@@ -121,19 +121,24 @@ fn stand_ins_in(plan: &Plan<'_>, network: &str, subnet: IpNet) -> Vec<String> {
 }
 
 /// The addresses of the network itself, and those of existing containers.
-fn taken_in(plan: &Plan<'_>, network: &str, pool: &Pool, subnet: IpNet) -> BTreeSet<IpAddr> {
+fn used_addresses(
+    plan: &Plan<'_>,
+    network: &str,
+    pool: &IpamPool,
+    subnet: IpNet,
+) -> BTreeSet<IpAddr> {
     let reserved = pool.reserved.iter().flat_map(BTreeMap::values);
     let mut taken: BTreeSet<IpAddr> = reserved.filter_map(|text| text.parse().ok()).collect();
     taken.extend(&plan.project.networks[network].used);
     taken.extend([subnet.network(), subnet.broadcast()]);
     let first = subnet.hosts().find(|address| *address != subnet.network());
-    taken.extend(parsed(pool.gateway.as_deref()).or(first));
+    taken.extend(parse_optional(pool.gateway.as_deref()).or(first));
     for container in plan.containers {
         taken.extend(container.addresses.iter().chain(&container.fixed_addresses));
     }
     taken
 }
 
-fn parsed<T: FromStr>(text: Option<&str>) -> Option<T> {
+fn parse_optional<T: FromStr>(text: Option<&str>) -> Option<T> {
     text?.parse().ok()
 }

@@ -6,17 +6,17 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use crate::{
-    override_file::override_entry::Entry,
+    override_file::override_entry::OverrideEntry,
     plan::Plan,
-    project::sections::{Build, Copied},
+    project::sections::{Build, WithRawJson},
 };
 
 /// The `build` key that lists additional contexts.
 const CONTEXTS: &str = "additional_contexts";
 
 /// Additions to the `build` of a local service or tool; null without any.
-pub(crate) fn additions(plan: &Plan<'_>, name: &str) -> Value {
-    match (borrowed(plan, name), &plan.project.services[name].build) {
+pub(crate) fn build_overrides(plan: &Plan<'_>, name: &str) -> Value {
+    match (remote_build(plan, name), &plan.project.services[name].build) {
         (Some(build), _) => with_builders(plan, build, build.whole.clone()),
         (None, Some(build)) => with_builders(plan, build, Value::Null),
         (None, None) => Value::Null,
@@ -25,22 +25,22 @@ pub(crate) fn additions(plan: &Plan<'_>, name: &str) -> Value {
 
 /// Returns build-only services. Each builds the image of a remote service for a `service:NAME`
 /// context.
-pub(crate) fn builders(plan: &Plan<'_>) -> BTreeMap<String, Entry> {
+pub(crate) fn builders(plan: &Plan<'_>) -> BTreeMap<String, OverrideEntry> {
     let (services, mut builders) = (&plan.project.services, BTreeMap::new());
     let here = plan.local.union(&plan.tools);
     let mut open: Vec<_> = here
-        .filter_map(|name| borrowed(plan, name).or_else(|| services[*name].build.as_ref()))
+        .filter_map(|name| remote_build(plan, name).or_else(|| services[*name].build.as_ref()))
         .collect();
     while let Some(build) = open.pop() {
         for (_, name) in remote_contexts(plan, build) {
             let base = &services[name];
             let build = base.build.as_ref();
-            let settings = Entry {
+            let settings = OverrideEntry {
                 build: build.map(|build| with_builders(plan, build, build.whole.clone())),
                 image: base.image.clone(),
                 platform: base.platform.clone(),
                 profiles: base.profiles.clone(),
-                ..Entry::default().absent()
+                ..OverrideEntry::default().scaled_to_zero()
             };
             if builders.insert(builder_of(plan, name), settings).is_none() {
                 open.extend(build);
@@ -51,7 +51,7 @@ pub(crate) fn builders(plan: &Plan<'_>) -> BTreeMap<String, Entry> {
 }
 
 /// Returns the build of a service's image, if only a service on another host defines it.
-fn borrowed<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a Copied<Build>> {
+fn remote_build<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a WithRawJson<Build>> {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let image = service
         .image

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::renewal::image_of;
 use crate::{
-    engine::image, override_file::override_entry::Entry, plan::Plan, project::Project,
+    engine::image, override_file::override_entry::OverrideEntry, plan::Plan, project::Project,
     rules::order::reachable, stand_in::LOCK_COMMAND,
 };
 
@@ -20,20 +20,20 @@ use crate::{
 pub(crate) fn add_lock(
     plan: &Plan<'_>,
     name: &str,
-    job: &mut Entry,
-    mut container: Entry,
+    job: &mut OverrideEntry,
+    mut container: OverrideEntry,
     cluster_name: fn(&Project, &str) -> String,
-) -> Entry {
+) -> OverrideEntry {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let dependencies = dependencies(project, name).into_iter();
     let dependencies = Vec::from_iter(dependencies.map(|name| cluster_name(project, name)));
     container.entrypoint = vec![
-        image::PROGRAM.to_owned(),
+        image::BINARY_PATH.to_owned(),
         LOCK_COMMAND.to_owned(),
         cluster_name(project, name),
     ];
     container.entrypoint.extend_from_slice(&dependencies);
-    container.image = Some(image_of(plan, &plan.lock_of(name)).to_owned());
+    container.image = Some(image_of(plan, &plan.lock_name(name)).to_owned());
     container.network_mode = Some("none");
     container.restart = Some("no");
     // The lock container has all the job's dependencies, so that the job can start as soon as the
@@ -51,7 +51,7 @@ pub(crate) fn add_lock(
     job.set_label(JOB, &dependencies.join(","));
     // Without `restart`, `docker compose restart` would not wait.
     let completed = json!({ "condition": "service_completed_successfully", "restart": true });
-    job.depends_on.insert(plan.lock_of(name), completed);
+    job.depends_on.insert(plan.lock_name(name), completed);
     container
 }
 

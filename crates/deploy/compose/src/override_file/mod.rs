@@ -13,14 +13,14 @@ pub mod renewal;
 pub mod unmanaged;
 
 use discovery::docker::project::{ACCEPTED_COPY, DATA, NAME, SERVICES, STAND_IN};
-use net::linux::stand_in::{PARTNER, PARTNERS_MAX, port_text};
+use net::linux::stand_in::{PARTNER_PREFIX, PARTNERS_MAX, format_port};
 use serde_json::json;
 
 use self::{
-    addresses::Addresses,
-    override_entry::Entry,
+    addresses::StandInAddresses,
+    override_entry::OverrideEntry,
     recreation::is_recreated_by_plan,
-    renewal::{grace_period_of, has_earlier_program, image_of},
+    renewal::{grace_period_of, has_older_image, image_of},
 };
 use crate::{
     engine::image,
@@ -30,7 +30,7 @@ use crate::{
     },
     project::{
         Project,
-        targets::{PROJECT_VARIABLE, sides},
+        targets::{PROJECT_VARIABLE, split_link},
     },
     stand_in::{CHECK_COMMAND, CHECK_RETRIES, COMMAND, JOB_COMMAND, PROXY_DIRECTORY},
 };
@@ -41,17 +41,17 @@ const ARGS_BEFORE_PORTS: usize = 3;
 /// Renders the override file. `directory` is the host path of the directory with the proxy's
 /// socket.
 pub fn render(plan: &Plan<'_>, directory: &str) -> String {
-    let mut text = plan.placement.head() + "services:\n";
-    let addresses = Addresses::of(plan);
-    let base = |name| stand_in(plan, name, directory);
+    let mut text = plan.placement.header() + "services:\n";
+    let addresses = StandInAddresses::assign(plan);
+    let base = |name| base_stand_in_entry(plan, name, directory);
     for (name, service) in &plan.project.services {
         if plan.is_here(name) {
-            let mut settings = local(plan, name);
+            let mut settings = local_entry(plan, name);
             if plan.takes_lock(name) {
                 let lock = jobs::add_lock(plan, name, &mut settings, base(name), cluster_name);
-                text += &lock.text(&plan.lock_of(name), "");
+                text += &lock.to_yaml(&plan.lock_name(name), "");
             }
-            text += &settings.text(name, "");
+            text += &settings.to_yaml(name, "");
             if plan.is_wanted(name) && !service.profiles.is_empty() {
                 text += "    profiles: !reset []\n";
             }
@@ -60,35 +60,38 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
             }
         } else {
             let settings = match plan.placement.stand_ins.get(name) {
-                Some(placement) => {
-                    addresses.apply(name, replacement(base(name), plan, name, placement))
-                }
-                None if plan.is_skipped_job(name) => completed(base(name), plan, name),
-                None => refusal(base(name), plan, name).absent(),
+                Some(placement) => addresses.apply(
+                    name,
+                    replacing_stand_in_entry(base(name), plan, name, placement),
+                ),
+                None if plan.is_skipped_job(name) => skipped_job_entry(base(name), plan, name),
+                None => wrong_host_entry(base(name), plan, name).scaled_to_zero(),
             };
-            text += &settings.text(name, " !override");
+            text += &settings.to_yaml(name, " !override");
             if plan.cluster.has_locks && plan.project.is_job(name) {
-                text += &base(name).absent().text(&plan.lock_of(name), "");
+                text += &base(name)
+                    .scaled_to_zero()
+                    .to_yaml(&plan.lock_name(name), "");
             }
         }
         if plan.placement.doubled.contains(name) {
-            let added = plan.double_of(name);
+            let added = plan.adjacent_stand_in_name(name);
             let settings = match plan.doubles.contains(name.as_str()) {
-                true => addresses.apply(&added, double(base(name), plan, name)),
-                false => base(name).absent(),
+                true => addresses.apply(&added, adjacent_stand_in_entry(base(name), plan, name)),
+                false => base(name).scaled_to_zero(),
             };
-            text += &settings.text(&added, "");
+            text += &settings.to_yaml(&added, "");
         }
-        let added = plan.ingress_of(name);
+        let added = plan.ingress_name(name);
         if plan.has_ingress(name) {
-            let settings = addresses.apply(&added, ingress(base(name), plan, name));
-            text += &settings.text(&added, "");
+            let settings = addresses.apply(&added, ingress_entry(base(name), plan, name));
+            text += &settings.to_yaml(&added, "");
         } else if plan.has_ingress_container(name) {
-            text += &base(name).absent().text(&added, "");
+            text += &base(name).scaled_to_zero().to_yaml(&added, "");
         }
     }
     for (name, settings) in builds::builders(plan) {
-        text += &settings.text(&name, "");
+        text += &settings.to_yaml(&name, "");
     }
     text
 }
@@ -97,25 +100,25 @@ fn cluster_name(project: &Project, name: &str) -> String {
     format!(
         "{}/{name}",
         project.services[name]
-            .own_project()
+            .project_override()
             .unwrap_or(PROJECT_VARIABLE)
     )
 }
 
 /// Additions to a service that runs here.
-fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Entry {
+fn local_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let guesses = &plan.placement.guesses[name];
-    let announced = match plan.lasting(name) {
+    let announced = match plan.retained_container(name) {
         Some(container) => container.announced.clone(),
         None => plan.placement.announced.iter().cloned().collect(),
     };
-    let mut settings = Entry {
+    let mut settings = OverrideEntry {
         labels: service.added_labels.clone(),
         external_links: links(plan, name),
         expose: guesses.ports.clone(),
-        build: Some(builds::additions(plan, name)),
-        ..Entry::default()
+        build: Some(builds::build_overrides(plan, name)),
+        ..OverrideEntry::default()
     };
     settings.set_label(NAME, &cluster_name(project, name));
     settings.set_label(SERVICES, &announced.join(","));
@@ -147,7 +150,7 @@ fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Entry {
         .filter(|callee| plan.is_active(callee))
     {
         if plan.doubles.contains(callee) {
-            settings.start_after(&plan.double_of(callee));
+            settings.start_after(&plan.adjacent_stand_in_name(callee));
         }
         if plan.placement.stand_ins.contains_key(callee) && !service.depends_on.contains_key(callee)
         {
@@ -156,7 +159,7 @@ fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Entry {
     }
     // Compose restarts a container whenever one of its `links` restarts. As on a single host, only
     // a new version should cause that: calls go through a stand-in, which stays.
-    for (callee, _) in service.links.iter().map(|link| sides(link)) {
+    for (callee, _) in service.links.iter().map(|link| split_link(link)) {
         if let Some(dependency) = service.depends_on.get(callee)
             && plan.doubles.contains(callee)
             && (!plan.is_here(callee) || is_recreated_by_plan(plan, callee))
@@ -175,10 +178,10 @@ fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Entry {
     settings
 }
 
-fn leave_ports_to_ingress(settings: &mut Entry, plan: &Plan<'_>, name: &str) {
+fn leave_ports_to_ingress(settings: &mut OverrideEntry, plan: &Plan<'_>, name: &str) {
     let service = &plan.project.services[name];
     if plan.has_ingress(name) {
-        for port in service.published_ports().map(port_text) {
+        for port in service.published_ports().map(format_port) {
             if !service.expose.contains(&port) && !settings.expose.contains(&port) {
                 settings.expose.push(port);
             }
@@ -188,21 +191,21 @@ fn leave_ports_to_ingress(settings: &mut Entry, plan: &Plan<'_>, name: &str) {
     // response. A port can move either way, since `up` removes all outdated containers before it
     // starts any.
     if plan.has_ingress(name) || plan.has_ingress_container(name) {
-        settings.start_after(&plan.ingress_of(name));
+        settings.start_after(&plan.ingress_name(name));
     }
 }
 
 /// Settings that all stand-ins have.
-fn stand_in(plan: &Plan<'_>, name: &str, directory: &str) -> Entry {
+fn base_stand_in_entry(plan: &Plan<'_>, name: &str, directory: &str) -> OverrideEntry {
     let project = plan.project;
     let service = cluster_name(project, name);
     let mut entrypoint = vec![
-        image::PROGRAM.to_owned(),
+        image::BINARY_PATH.to_owned(),
         COMMAND.to_owned(),
         service.clone(),
     ];
-    entrypoint.extend(project.ports(name).into_iter().map(port_text));
-    let mut settings = Entry {
+    entrypoint.extend(project.ports(name).into_iter().map(format_port));
+    let mut settings = OverrideEntry {
         image: Some(image::NAME.to_owned()),
         pull_policy: Some("never"),
         entrypoint,
@@ -220,7 +223,7 @@ fn stand_in(plan: &Plan<'_>, name: &str, directory: &str) -> Entry {
             "read_only": true,
             "bind": { "create_host_path": true },
         }]),
-        ..Entry::default()
+        ..OverrideEntry::default()
     };
     settings.set_label(STAND_IN, &service);
     settings.set_label("SidecarDiscover", "false");
@@ -228,7 +231,7 @@ fn stand_in(plan: &Plan<'_>, name: &str, directory: &str) -> Entry {
 }
 
 /// Sets the image and grace period of the traffic-serving stand-in `name`.
-fn set_program(settings: &mut Entry, plan: &Plan<'_>, name: &str) {
+fn set_image_and_grace_period(settings: &mut OverrideEntry, plan: &Plan<'_>, name: &str) {
     settings.image = Some(image_of(plan, name).to_owned());
     let period = grace_period_of(plan, name);
     settings.stop_grace_period = period.map(|period| format!("{}s", period.as_secs()));
@@ -236,21 +239,24 @@ fn set_program(settings: &mut Entry, plan: &Plan<'_>, name: &str) {
 
 /// Settings for a stand-in that replaces a remote service, for all containers and reverse proxies
 /// on this host.
-fn replacement(
-    mut settings: Entry,
+fn replacing_stand_in_entry(
+    mut settings: OverrideEntry,
     plan: &Plan<'_>,
     name: &str,
     placement: &StandInPlacement,
-) -> Entry {
+) -> OverrideEntry {
     let (project, service) = (plan.project, &plan.project.services[name]);
-    set_program(&mut settings, plan, name);
+    set_image_and_grace_period(&mut settings, plan, name);
     let args = &mut settings.entrypoint;
-    match plan.lasting(name) {
+    match plan.retained_container(name) {
         Some(container) => {
             let kept = container.entrypoint.iter();
-            args.extend(kept.filter(|word| word.starts_with(PARTNER)).cloned());
+            args.extend(
+                kept.filter(|word| word.starts_with(PARTNER_PREFIX))
+                    .cloned(),
+            );
         }
-        None => args.extend(partners(project, name)),
+        None => args.extend(partner_arguments(project, name)),
     }
     for (label, value) in &service.labels {
         settings
@@ -258,7 +264,7 @@ fn replacement(
             .entry(label)
             .or_insert_with(|| value.clone());
     }
-    settings.environment = service.virtual_variables();
+    settings.environment = service.nginx_proxy_variables();
     // Only one container can have a given name, but several can share an alias.
     let shared_name = project
         .name_conflicts(name)
@@ -268,7 +274,7 @@ fn replacement(
         settings.container_name.clone_from(&service.container_name);
     }
     settings.hostname.clone_from(&service.hostname);
-    let ports = project.ports(name).into_iter().map(port_text);
+    let ports = project.ports(name).into_iter().map(format_port);
     settings.expose = ports.chain(placement.image_ports.iter().cloned()).collect();
     for (network, attachment) in &service.networks {
         // In any other network, a fixed address may be in use by the service itself.
@@ -284,7 +290,7 @@ fn replacement(
         settings.set_aliases(network, names);
     }
     if plan.doubles.contains(name) {
-        settings.start_after(&plan.double_of(name));
+        settings.start_after(&plan.adjacent_stand_in_name(name));
     }
     if service.networks.is_empty() {
         settings.network_mode = Some("none");
@@ -294,26 +300,30 @@ fn replacement(
     }
     if placement.has_check {
         // An older stand-in binary reports a failure only once.
-        let retries = if has_earlier_program(plan, name) {
+        let retries = if has_older_image(plan, name) {
             1
         } else {
             CHECK_RETRIES
         };
         // A health check blocks until the state changes: see `stand_in::health`.
-        settings.healthcheck = json!({ "test": ["CMD", image::PROGRAM, CHECK_COMMAND], "interval": "100ms", "timeout": "87600h", "retries": retries });
+        settings.healthcheck = json!({ "test": ["CMD", image::BINARY_PATH, CHECK_COMMAND], "interval": "100ms", "timeout": "87600h", "retries": retries });
     }
     settings
 }
 
 /// Settings for a stand-in that runs alongside its service, used only by linked callers.
-fn double(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
+fn adjacent_stand_in_entry(
+    mut settings: OverrideEntry,
+    plan: &Plan<'_>,
+    name: &str,
+) -> OverrideEntry {
     let service = &plan.project.services[name];
     for network in service.networks.keys() {
         settings.set_aliases(network, link_aliases(plan, name, network));
     }
-    set_program(&mut settings, plan, &plan.double_of(name));
+    set_image_and_grace_period(&mut settings, plan, &plan.adjacent_stand_in_name(name));
     let args = &mut settings.entrypoint;
-    let lasting = plan.lasting(&plan.double_of(name));
+    let lasting = plan.retained_container(&plan.adjacent_stand_in_name(name));
     match lasting.filter(|container| !container.entrypoint.is_empty()) {
         // Keep the existing arguments. The stand-in opens more ports when the proxy asks, and a new
         // service that shares its hostname lists it as a partner.
@@ -321,7 +331,7 @@ fn double(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
             args.truncate(ARGS_BEFORE_PORTS);
             args.extend(kept.entrypoint.iter().skip(ARGS_BEFORE_PORTS).cloned());
         }
-        None => args.extend(partners(plan.project, name)),
+        None => args.extend(partner_arguments(plan.project, name)),
     }
     if !plan.is_active(name) {
         settings.profiles.clone_from(&service.profiles);
@@ -332,13 +342,13 @@ fn double(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
 
 /// Settings for the stand-in that publishes a local service's ports. They depend only on those
 /// ports and the networks.
-fn ingress(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
+fn ingress_entry(mut settings: OverrideEntry, plan: &Plan<'_>, name: &str) -> OverrideEntry {
     let service = &plan.project.services[name];
-    set_program(&mut settings, plan, &plan.ingress_of(name));
+    set_image_and_grace_period(&mut settings, plan, &plan.ingress_name(name));
     settings.entrypoint.truncate(ARGS_BEFORE_PORTS);
     settings
         .entrypoint
-        .extend(service.published_ports().map(port_text));
+        .extend(service.published_ports().map(format_port));
     settings.ports = service
         .ports
         .iter()
@@ -356,31 +366,33 @@ fn ingress(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
 
 /// Returns the stand-in's arguments that list its *partners*: the services that share one of its
 /// hostnames.
-fn partners(project: &Project, name: &str) -> Vec<String> {
+fn partner_arguments(project: &Project, name: &str) -> Vec<String> {
     let names = project.host_names(name);
     let partners = project
         .callees(name)
         .filter(|other| !project.host_names(other).is_disjoint(&names));
     partners
         .take(PARTNERS_MAX)
-        .map(|other| format!("{PARTNER}{}", cluster_name(project, other)))
+        .map(|other| format!("{PARTNER_PREFIX}{}", cluster_name(project, other)))
         .collect()
 }
 
 /// Settings for a container that replaces a skipped job and exits successfully at once.
-fn completed(mut settings: Entry, plan: &Plan<'_>, job: &str) -> Entry {
+fn skipped_job_entry(mut settings: OverrideEntry, plan: &Plan<'_>, job: &str) -> OverrideEntry {
     settings.image = Some(image_of(plan, job).to_owned());
     settings.network_mode = Some("none");
-    settings.entrypoint = [image::PROGRAM, JOB_COMMAND, job].map(str::to_owned).into();
+    settings.entrypoint = [image::BINARY_PATH, JOB_COMMAND, job]
+        .map(str::to_owned)
+        .into();
     settings.restart = Some("no");
     settings
 }
 
 /// Settings for a container that makes `docker compose run` fail at once and name the right host.
 /// The stand-in binary does that for an argument that is not a port, even in version 0.4.0.
-fn refusal(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
+fn wrong_host_entry(mut settings: OverrideEntry, plan: &Plan<'_>, name: &str) -> OverrideEntry {
     let hint = plan.host_hint(name).replace('$', "$$");
-    settings.entrypoint = [image::PROGRAM, COMMAND, &hint, "run"]
+    settings.entrypoint = [image::BINARY_PATH, COMMAND, &hint, "run"]
         .map(str::to_owned)
         .into();
     settings.restart = Some("no");

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 /// One service in the override file. Fields are named after Compose's keys, and empty ones are
 /// omitted.
 #[derive(Default, Serialize)]
-pub(crate) struct Entry {
+pub(crate) struct OverrideEntry {
     pub(crate) build: Option<Value>,
     pub(crate) cap_drop: &'static [&'static str],
     pub(crate) container_name: Option<String>,
@@ -36,7 +36,7 @@ pub(crate) struct Entry {
     pub(crate) volumes: Value,
 }
 
-impl Entry {
+impl OverrideEntry {
     pub(crate) fn set_label(&mut self, name: &str, value: &str) {
         self.labels.insert(name.to_owned(), value.into());
     }
@@ -70,7 +70,7 @@ impl Entry {
 
     /// Scales the service to zero. Unlike omitting the entry, this makes Compose remove an existing
     /// container.
-    pub(crate) fn absent(self) -> Self {
+    pub(crate) fn scaled_to_zero(self) -> Self {
         Self {
             network_mode: Some("none"),
             deploy: json!({ "replicas": 0 }),
@@ -79,7 +79,7 @@ impl Entry {
     }
 
     /// Renders the entry as YAML. Values are written as JSON, which is valid YAML.
-    pub(crate) fn text(&self, name: &str, tag: &str) -> String {
+    pub(crate) fn to_yaml(&self, name: &str, tag: &str) -> String {
         let mut text = format!("  {}:{tag}\n", json!(name));
         for (key, value) in json!(self).as_object().into_iter().flatten() {
             let value = value.to_string();

@@ -22,14 +22,14 @@ use api_types::Instance;
 use crate::{
     plan::{
         Drawback, Plan,
-        links::{Meaning, meanings},
+        links::{NameResolution, name_resolutions},
     },
-    project::{LocalContainer, Project, mount::Persistence, targets::by_name},
+    project::{LocalContainer, Project, mount::Persistence, targets::by_name_target},
 };
 
 /// Which containers are recreated to fix a [`Drawback`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Recreate {
+enum RecreateScope {
     All,
     WithoutData,
     None,
@@ -37,16 +37,16 @@ enum Recreate {
 
 /// Decides which containers are recreated with the current settings. `hashes` are Compose's config
 /// hashes for an override file in which every container keeps its settings.
-pub fn foresee(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) {
+pub fn plan_recreations(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) {
     plan.hashes.clone_from(hashes);
     let services = &plan.project.services;
     for name in plan.containers.iter().map(|container| &container.service) {
         // `up` puts the ID of the joined container into the settings, so the hashes always differ.
-        let is_joined = plan.is_here(name) && services[name].joined().next().is_some();
+        let is_joined = plan.is_here(name) && services[name].joined_services().next().is_some();
         let is_same = |container: &LocalContainer| {
             is_joined || hashes.get(name).is_none_or(|hash| *hash == container.hash)
         };
-        if !plan.lasting(name).is_some_and(is_same) {
+        if !plan.retained_container(name).is_some_and(is_same) {
             plan.recreated.insert(name, None);
         }
     }
@@ -60,8 +60,8 @@ pub fn foresee(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) {
             with_joiners(plan, name).any(|name| plan.persistence(name) != Persistence::Stateless);
         match drawbacks.first() {
             Some((recreate, drawback))
-                if *recreate == Recreate::All
-                    || (*recreate == Recreate::WithoutData && !has_data) =>
+                if *recreate == RecreateScope::All
+                    || (*recreate == RecreateScope::WithoutData && !has_data) =>
             {
                 plan.recreated.insert(name, Some(drawback.clone()));
             }
@@ -77,13 +77,13 @@ pub fn foresee(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) {
     for name in Vec::from_iter(joiners) {
         plan.recreated.entry(name).or_default();
     }
-    plan.choose_guesses();
+    plan.infer_settings();
 }
 
 /// Accounts for Compose before 2.29.3, which recreates a service along with any of its
 /// dependencies. In `with_file` (the project with the override file) those include stand-ins, which
 /// the user does not expect.
-pub fn foresee_dependents(plan: &mut Plan<'_>, with_file: &Project) {
+pub fn plan_dependent_recreations(plan: &mut Plan<'_>, with_file: &Project) {
     for name in plan.local.clone() {
         let is_cause = |other: &&str| {
             let is_added = !plan.project.services[name].depends_on.contains_key(*other);
@@ -104,8 +104,8 @@ pub fn foresee_dependents(plan: &mut Plan<'_>, with_file: &Project) {
 }
 
 /// Whether a container's config hash matches its service's current settings.
-pub(crate) fn has_settings(plan: &Plan<'_>, container: &LocalContainer) -> bool {
-    plan.lasting(&container.service).is_some()
+pub(crate) fn has_current_settings(plan: &Plan<'_>, container: &LocalContainer) -> bool {
+    plan.retained_container(&container.service).is_some()
         && plan.hashes.get(&container.service) == Some(&container.hash)
 }
 
@@ -121,15 +121,15 @@ fn with_joiners<'a>(plan: &Plan<'a>, name: &'a str) -> impl Iterator<Item = &'a 
     joiners.chain([name])
 }
 
-fn drawbacks_of<'a>(plan: &Plan<'a>, name: &'a str) -> Vec<(Recreate, Drawback)> {
-    let Some(container) = plan.lasting(name) else {
+fn drawbacks_of<'a>(plan: &Plan<'a>, name: &'a str) -> Vec<(RecreateScope, Drawback)> {
+    let Some(container) = plan.retained_container(name) else {
         return Vec::new();
     };
-    let (meanings, mut drawbacks) = (meanings(plan, name), Vec::new());
+    let (meanings, mut drawbacks) = (name_resolutions(plan, name), Vec::new());
     for (host, target) in &container.links {
         let meaning = meanings.get(host.as_str());
         drawbacks.extend(match direct_callee(plan, host, target, meaning) {
-            Some(callee) => detour(plan, name, host, callee),
+            Some(callee) => detour_drawback(plan, name, host, callee),
             None => wrong_link(plan, name, host, target, meaning)
                 .map(|recreate| (recreate, Drawback::WrongLink(host.clone()))),
         });
@@ -146,7 +146,7 @@ fn drawbacks_of<'a>(plan: &Plan<'a>, name: &'a str) -> Vec<(Recreate, Drawback)>
     drawbacks.extend(
         unknown
             .into_iter()
-            .map(|port| (Recreate::WithoutData, Drawback::UnknownPort(port))),
+            .map(|port| (RecreateScope::WithoutData, Drawback::UnknownPort(port))),
     );
     drawbacks
 }
@@ -156,25 +156,30 @@ fn direct_callee<'a>(
     plan: &Plan<'a>,
     host: &str,
     target: &str,
-    meaning: Option<&Meaning<'a>>,
+    meaning: Option<&NameResolution<'a>>,
 ) -> Option<&'a str> {
     let mut services = meaning?.services.iter().copied();
     services.find(|callee| {
         plan.is_direct(callee)
             && plan.doubles.contains(callee)
-            && (target == by_name(host) || target == *callee)
+            && (target == by_name_target(host) || target == *callee)
     })
 }
 
-fn detour(plan: &Plan<'_>, caller: &str, host: &str, callee: &str) -> Option<(Recreate, Drawback)> {
+fn detour_drawback(
+    plan: &Plan<'_>,
+    caller: &str,
+    host: &str,
+    callee: &str,
+) -> Option<(RecreateScope, Drawback)> {
     let service = &plan.project.services[caller];
     let drawback = Drawback::Detour(callee.to_owned());
     if service.depends_on.contains_key(callee) || service.mentions(host) {
-        return Some((Recreate::All, drawback));
+        return Some((RecreateScope::All, drawback));
     }
     // A database calls few services, so mention this only once for a stateful caller.
     let is_news = plan.persistence(caller) == Persistence::Stateless || !plan.was_direct(callee);
-    is_news.then_some((Recreate::WithoutData, drawback))
+    is_news.then_some((RecreateScope::WithoutData, drawback))
 }
 
 fn wrong_link(
@@ -182,8 +187,8 @@ fn wrong_link(
     caller: &str,
     host: &str,
     target: &str,
-    meaning: Option<&Meaning<'_>>,
-) -> Option<Recreate> {
+    meaning: Option<&NameResolution<'_>>,
+) -> Option<RecreateScope> {
     let (project, service) = (plan.project, &plan.project.services[caller]);
     let Some(meaning) = meaning else {
         // A link without a target still hides the containers of other projects.
@@ -191,9 +196,9 @@ fn wrong_link(
             project.has_external_network(service),
             service.mentions(host),
         ) {
-            (true, true) => Some(Recreate::All),
+            (true, true) => Some(RecreateScope::All),
             (false, false) if !plan.doubles.contains(target) => None,
-            _ => Some(Recreate::WithoutData),
+            _ => Some(RecreateScope::WithoutData),
         };
     };
     match &meaning.target {
@@ -201,9 +206,9 @@ fn wrong_link(
         Some(_) if meaning.services.iter().eq([&target]) => None,
         // The link reaches only some of the services with this name.
         _ if meaning.services.len() > 1 && meaning.services.contains(target) => {
-            Some(Recreate::WithoutData)
+            Some(RecreateScope::WithoutData)
         }
-        _ => Some(Recreate::All),
+        _ => Some(RecreateScope::All),
     }
 }
 
@@ -211,22 +216,22 @@ fn drawback_of_call(
     plan: &Plan<'_>,
     caller: &LocalContainer,
     host: &str,
-    meaning: &Meaning<'_>,
+    meaning: &NameResolution<'_>,
     callee: &str,
-) -> Option<(Recreate, Drawback)> {
+) -> Option<(RecreateScope, Drawback)> {
     let (project, link) = (plan.project, caller.links.get(host));
     let is_dependent = project.services[&caller.service]
         .depends_on
         .contains_key(callee);
     let has_better_link = meaning.target.is_some() && meaning.target.as_ref() != link;
     if link.is_none() && has_better_link && plan.placement.direct.contains(callee) {
-        return Some((Recreate::All, Drawback::NoLink(callee.to_owned())));
+        return Some((RecreateScope::All, Drawback::NoLink(callee.to_owned())));
     }
     if caller.is_running && loses_address(plan, callee, link) {
         let recreate = match has_better_link {
-            true if is_dependent && plan.is_moving(callee) => Recreate::All,
-            true => Recreate::WithoutData,
-            false => Recreate::None,
+            true if is_dependent && plan.is_moving(callee) => RecreateScope::All,
+            true => RecreateScope::WithoutData,
+            false => RecreateScope::None,
         };
         return Some((recreate, Drawback::NewAddress(callee.to_owned())));
     }
@@ -235,9 +240,11 @@ fn drawback_of_call(
     }
     // Only a stand-in follows the home of data, and balances over hosts.
     let recreate = if is_dependent || project.services[callee].is_stateful() {
-        Recreate::WithoutData
+        RecreateScope::WithoutData
     } else {
-        plan.elsewhere(callee).next().map(|_| Recreate::None)?
+        plan.remote_instances(callee)
+            .next()
+            .map(|_| RecreateScope::None)?
     };
     let is_worth_a_note =
         is_dependent || plan.persistence(&caller.service) == Persistence::Stateless;
@@ -247,7 +254,7 @@ fn drawback_of_call(
 /// Whether `up` replaces the container at which a caller with this link finds a service. A new version of a local service
 /// does not count: it has the same effect on one host.
 fn loses_address(plan: &Plan<'_>, callee: &str, link: Option<&String>) -> bool {
-    let double = link.and_then(|_| plan.container(&plan.double_of(callee)));
+    let double = link.and_then(|_| plan.container(&plan.adjacent_stand_in_name(callee)));
     double
         .or_else(|| plan.container(callee))
         .is_some_and(|container| {
@@ -261,7 +268,7 @@ fn loses_address(plan: &Plan<'_>, callee: &str, link: Option<&String>) -> bool {
 /// The ports that a service's instances announce to the cluster.
 fn known_ports(plan: &Plan<'_>, name: &str) -> BTreeSet<String> {
     plan.cluster
-        .instances_of(plan.project.qualified(name))
+        .instances_of(plan.project.qualified_name(name))
         .flat_map(Instance::named_ports)
         .map(|port| format!("{}/{}", port.port, port.kind))
         .collect()

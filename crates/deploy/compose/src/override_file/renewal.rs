@@ -14,7 +14,7 @@ use crate::{
 /// Extra grace period for a stand-in to exit after its last caller.
 const GRACE_MARGIN: Duration = Duration::from_secs(5);
 /// How long a container must run before Docker considers its restart successful.
-const RESTART_TRIAL: Duration = Duration::from_secs(10);
+const RESTART_SUCCESS_TIME: Duration = Duration::from_secs(10);
 
 /// Marks outdated stand-ins for recreation: all of them if `is_asked`, otherwise only failed ones,
 /// such as those with a damaged image.
@@ -33,7 +33,7 @@ pub fn outdated_stand_ins<'a>(plan: &Plan<'a>) -> Vec<&'a LocalContainer> {
     let is_outdated = |container: &&LocalContainer| {
         let name = &container.service;
         container.is_stand_in
-            && (has_earlier_program(plan, name)
+            && (has_older_image(plan, name)
                 || grace_period_of(plan, name).is_some_and(|period| period < needed))
     };
     plan.containers.iter().filter(is_outdated).collect()
@@ -42,27 +42,27 @@ pub fn outdated_stand_ins<'a>(plan: &Plan<'a>) -> Vec<&'a LocalContainer> {
 /// Returns a stand-in's image. A retained container keeps its image, even from an older version.
 pub(crate) fn image_of<'a>(plan: &Plan<'a>, name: &str) -> &'a str {
     let kept = plan
-        .lasting(name)
+        .retained_container(name)
         .and_then(|container| container.image.as_deref());
     kept.unwrap_or(image::NAME)
 }
 
 /// Whether any stand-in keeps an older image. If so, the current image may be unused and could be
 /// pruned.
-pub fn keeps_earlier_image(plan: &Plan<'_>) -> bool {
+pub fn keeps_older_image(plan: &Plan<'_>) -> bool {
     let mut containers = plan.containers.iter();
-    containers.any(|one| one.is_stand_in && has_earlier_program(plan, &one.service))
+    containers.any(|one| one.is_stand_in && has_older_image(plan, &one.service))
 }
 
-pub(crate) fn has_earlier_program(plan: &Plan<'_>, name: &str) -> bool {
+pub(crate) fn has_older_image(plan: &Plan<'_>, name: &str) -> bool {
     image_of(plan, name) != image::NAME
 }
 
 /// The `stop_grace_period` of a stand-in.
 pub(crate) fn grace_period_of(plan: &Plan<'_>, name: &str) -> Option<Duration> {
-    match plan.lasting(name) {
+    match plan.retained_container(name) {
         // An older stand-in can only have Docker's default value.
-        Some(_) if has_earlier_program(plan, name) => None,
+        Some(_) if has_older_image(plan, name) => None,
         Some(container) => container.stop_timeout,
         None => Some(new_grace_period(plan)),
     }
@@ -75,7 +75,8 @@ fn has_failed(plan: &Plan<'_>, container: &LocalContainer) -> bool {
         return container.exit_code != 0;
     }
     let times = plan.project.scan.at.zip(container.last_run);
-    container.restarts > 0 && times.is_some_and(|(now, start)| now.since(start) < RESTART_TRIAL)
+    container.restarts > 0
+        && times.is_some_and(|(now, start)| now.since(start) < RESTART_SUCCESS_TIME)
 }
 
 /// The grace period for new stand-ins. It covers all services, since any may move to this host.

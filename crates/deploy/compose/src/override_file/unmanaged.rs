@@ -7,9 +7,9 @@ use discovery::docker::project::{NAME, STAND_IN};
 use problem::Problem;
 
 use crate::{
+    compose_cli::{ComposeFiles, FileSelection, OverrideFile},
     plan::{Placement, Plan},
-    programs::{Files, OverrideFile, Selection},
-    project::{ComposeService, LocalContainer, Mount, Project},
+    project::{ComposeService, LocalContainer, Project, ServiceMount},
 };
 
 /// Marks the profile services that run although the user did not name them. They need a cluster
@@ -17,7 +17,7 @@ use crate::{
 ///
 /// `active` are the services that Compose starts. Returns those that remain
 /// [tools](Placement::kept_tools).
-pub fn switch_on(
+pub fn mark_active_profile_services(
     project: &mut Project,
     active: &BTreeSet<String>,
     chosen: &BTreeSet<String>,
@@ -33,7 +33,7 @@ pub fn switch_on(
         let has_stray = own.clone().any(|own| own.is_running && own.is_unmanaged());
         let has_run = own.any(|own| own.has_labels);
         let is_kept = previous.is_some_and(|previous| {
-            let was_tool = previous.is_of_0_4_0() && has_run && !previous.services.contains(name);
+            let was_tool = previous.is_from_0_4_0() && has_run && !previous.services.contains(name);
             was_tool || previous.kept_tools.contains(name)
         });
         match active.contains(name) {
@@ -60,7 +60,7 @@ pub fn unnamed_in_profiles(plan: &Plan<'_>) -> Option<Problem> {
 pub fn is_stray(plan: &Plan<'_>, container: &LocalContainer) -> bool {
     let (name, previous) = (&container.service, &plan.previous);
     let has_home = || {
-        let mut others = plan.elsewhere(name);
+        let mut others = plan.remote_instances(name);
         others.any(|other| !other.down && other.project.as_ref().is_some_and(|part| part.data))
     };
     container.is_unmanaged()
@@ -76,7 +76,9 @@ pub fn stray_warning(plan: &Plan<'_>, container: &LocalContainer) -> Problem {
     let name = &container.service;
     let anonymous = container.anonymous_volume.as_ref();
     let anonymous = anonymous.map(|id| format!("the anonymous volume {id}"));
-    let mount = plan.project.services[name].data_mount().map(Mount::title);
+    let mount = plan.project.services[name]
+        .data_mount()
+        .map(ServiceMount::display_name);
     let host = plan.data_host(name).unwrap_or_default();
     let problem = Problem::warning(
         "data",
@@ -95,7 +97,7 @@ pub fn stray_warning(plan: &Plan<'_>, container: &LocalContainer) -> Problem {
 
 /// Whether Compose reads the override file. `seen` is the project as the user's `up` sees it, and
 /// `meant` the project with the override file.
-pub fn is_read(seen: &Project, meant: &Project) -> bool {
+pub fn is_override_read(seen: &Project, meant: &Project) -> bool {
     fn role(service: &ComposeService) -> [Option<&str>; 2] {
         [service.label(NAME), service.label(STAND_IN)]
     }
@@ -129,9 +131,9 @@ pub fn unplanned_data<'a>(plan: &Plan<'_>, seen: &'a Project) -> Vec<&'a str> {
 
 /// Whether the user passes the override file to Compose explicitly, judging by the newest
 /// container.
-pub fn is_passed(
+pub fn is_override_passed(
     target: &OverrideFile,
-    files: &Files,
+    files: &ComposeFiles,
     previous: &Placement,
     containers: &[LocalContainer],
 ) -> bool {
@@ -142,7 +144,7 @@ pub fn is_passed(
         // Only the placement in this file counts. With `-f`, version 0.4.0 always left passing it
         // to the user.
         return target.previous.as_ref().is_some_and(|own| {
-            own.is_passed || (own.is_of_0_4_0() && files.selection == Selection::Flags)
+            own.is_passed || (own.is_from_0_4_0() && files.selection == FileSelection::Flags)
         });
     };
     let target = &target.path;
@@ -152,19 +154,20 @@ pub fn is_passed(
     };
     // Compose may have found a default name by itself, before the user added a file.
     was_read(target)
-        && (!Files::is_default_name(target) || files.of_user.iter().all(|path| was_read(path)))
+        && (!ComposeFiles::is_default_name(target)
+            || files.user_files.iter().all(|path| was_read(path)))
 }
 
 /// Warns about services that no host runs, if a differently named project with the same services
 /// does run them.
-pub fn other_projects(plan: &Plan<'_>) -> Vec<Problem> {
+pub fn similar_project_warnings(plan: &Plan<'_>) -> Vec<Problem> {
     let project = plan.project;
     if project.has_explicit_name {
         return Vec::new();
     }
     let services = project.services.keys().cloned().collect();
     let mut warnings = Vec::new();
-    let is_first_call = plan.is_first_call();
+    let is_first_call = plan.is_first_run();
     let is_alone = project
         .services
         .keys()
@@ -180,7 +183,7 @@ pub fn other_projects(plan: &Plan<'_>) -> Vec<Problem> {
         if !is_wanted || plan.runs_elsewhere(name) || plan.data_host(name).is_some() {
             continue;
         }
-        let qualified = project.qualified(name);
+        let qualified = project.qualified_name(name);
         let mut instances = plan.cluster.instances.iter();
         let other = instances.find(|other| {
             let announced = other.project.iter().flat_map(|part| &part.services);
@@ -189,8 +192,8 @@ pub fn other_projects(plan: &Plan<'_>) -> Vec<Problem> {
                 && other.hostname != plan.cluster.hostname
                 && routes::is_counterpart(&qualified, &services, &other.name, announced)
         });
-        let warning =
-            other.map(|other| routes::other_project(&qualified, &other.name, &other.hostname));
+        let warning = other
+            .map(|other| routes::other_project_problem(&qualified, &other.name, &other.hostname));
         if let Some(warning) = warning
             && !warnings
                 .iter()

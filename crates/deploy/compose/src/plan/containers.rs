@@ -1,9 +1,9 @@
 //! Looks up a plan's existing containers, and the inferred settings that they keep.
 
 use docker::RestartPolicy;
-use net::linux::stand_in::port_text;
+use net::linux::stand_in::format_port;
 
-use super::{Plan, placement::Guesses};
+use super::{Plan, placement::InferredSettings};
 use crate::project::{LocalContainer, mount::Persistence};
 
 impl<'a> Plan<'a> {
@@ -72,7 +72,7 @@ impl<'a> Plan<'a> {
     }
 
     /// The newest container of a service, if it keeps its role and its settings.
-    pub(crate) fn lasting(&self, name: &str) -> Option<&'a LocalContainer> {
+    pub(crate) fn retained_container(&self, name: &str) -> Option<&'a LocalContainer> {
         self.container(name).filter(|container| {
             !container.is_unmanaged() && !self.is_moving(name) && !self.recreated.contains_key(name)
         })
@@ -94,14 +94,14 @@ impl<'a> Plan<'a> {
         }
     }
 
-    pub(crate) fn choose_guesses(&mut self) {
+    pub(crate) fn infer_settings(&mut self) {
         for name in &self.local | &self.tools {
             let guesses = match self
-                .lasting(name)
+                .retained_container(name)
                 .and_then(|_| self.previous.guesses.get(name))
             {
                 Some(kept) => kept.clone(),
-                None => Guesses {
+                None => InferredSettings {
                     ports: self.implied_ports(name),
                     is_worker: self.project.is_worker(name),
                 },
@@ -110,7 +110,7 @@ impl<'a> Plan<'a> {
             let is_worker = guesses.is_worker && !self.project.services[name].has_check();
             self.placement.guesses.insert(
                 name.to_owned(),
-                Guesses {
+                InferredSettings {
                     is_worker,
                     ..guesses
                 },
@@ -121,6 +121,6 @@ impl<'a> Plan<'a> {
     pub(crate) fn implied_ports(&self, name: &str) -> Vec<String> {
         let has_network = !self.project.services[name].networks.is_empty();
         let ports = self.project.implied_ports(name).into_iter();
-        ports.filter(|_| has_network).map(port_text).collect()
+        ports.filter(|_| has_network).map(format_port).collect()
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use catalog::Protocol;
-use sys::text::some_of;
+use sys::text::format_list;
 
 use crate::{
     plan::Plan,
@@ -30,21 +30,22 @@ const TRUSTED_PROXY_WORDS: [[&str; 2]; 6] = [
     ["PROXY", "WHITELIST"],
 ];
 /// Advice on how to bypass stand-ins.
-const DIRECT: &str = "run it on the same host as its clients, with the label SidecarDirect=true";
+const DIRECT_ADVICE: &str =
+    "run it on the same host as its clients, with the label SidecarDirect=true";
 
 pub fn notes(plan: &Plan<'_>) -> Vec<String> {
-    let mut notes = Vec::from_iter(allow_lists(plan));
-    notes.extend(clusters(plan));
+    let mut notes = Vec::from_iter(allow_list_note(plan));
+    notes.extend(clustering_note(plan));
     for name in plan.names().filter(|name| plan.is_active(name)) {
-        notes.extend(passive_ftp(plan, name));
-        notes.extend(host_network(plan, name));
+        notes.extend(passive_ftp_note(plan, name));
+        notes.extend(host_network_note(plan, name));
     }
     notes
 }
 
 /// Warns if an application trusts its reverse proxy by hostname. It compares that name's address
 /// with each client's, which fails behind a stand-in.
-pub fn trusted_proxy(plan: &Plan<'_>, name: &str) -> Option<String> {
+pub fn trusted_proxy_note(plan: &Plan<'_>, name: &str) -> Option<String> {
     let project = plan.project;
     for (variable, value) in &project.services[name].environment {
         let upper_case = variable.to_uppercase();
@@ -76,7 +77,7 @@ pub fn trusted_proxy(plan: &Plan<'_>, name: &str) -> Option<String> {
 
 /// Warns about IP allow lists. They can be in any file, so callers with static addresses are taken
 /// as the sign of one.
-fn allow_lists(plan: &Plan<'_>) -> Option<String> {
+fn allow_list_note(plan: &Plan<'_>) -> Option<String> {
     let project = plan.project;
     let mut callers = Vec::new();
     for (name, service) in &project.services {
@@ -95,15 +96,15 @@ fn allow_lists(plan: &Plan<'_>) -> Option<String> {
     (!callers.is_empty()).then(|| {
         format!(
             "Connections through sidecar come from the network's gateway, not from the fixed \
-             address of {}. If a service has an IP allow list, add the gateway, or {DIRECT}.",
-            some_of(callers)
+             address of {}. If a service has an IP allow list, add the gateway, or {DIRECT_ADVICE}.",
+            format_list(callers)
         )
     })
 }
 
 /// Warns about clustered services, whose members may exchange the addresses that they are called
 /// from. Locally built images are the user's own code, and are skipped.
-fn clusters(plan: &Plan<'_>) -> Option<String> {
+fn clustering_note(plan: &Plan<'_>) -> Option<String> {
     let project = plan.project;
     let mut members = BTreeSet::new();
     for (name, service) in &project.services {
@@ -116,7 +117,7 @@ fn clusters(plan: &Plan<'_>) -> Option<String> {
         }
         for callee in project.callees(name) {
             if project.services[callee].image == service.image
-                && passes_stand_in(plan, callee)
+                && is_behind_stand_in(plan, callee)
                 && project
                     .host_names(callee)
                     .iter()
@@ -134,7 +135,7 @@ fn clusters(plan: &Plan<'_>) -> Option<String> {
                 "{} have the same image and refer to each other. If they exchange peer IP \
                  addresses, as NATS and Redis Sentinel do, run them on one host with the label \
                  SidecarDirect=true.",
-                some_of(members)
+                format_list(members)
             )
         })
 }
@@ -157,25 +158,25 @@ fn names_as_peer(service: &ComposeService, host: &str) -> bool {
         })
 }
 
-fn passes_stand_in(plan: &Plan<'_>, name: &str) -> bool {
+fn is_behind_stand_in(plan: &Plan<'_>, name: &str) -> bool {
     let has_stand_in = plan.doubles.contains(name) || plan.placement.stand_ins.contains_key(name);
     has_stand_in && !plan.is_called_directly(name)
 }
 
-fn passive_ftp(plan: &Plan<'_>, name: &str) -> Option<String> {
+fn passive_ftp_note(plan: &Plan<'_>, name: &str) -> Option<String> {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let mut variables = service.environment.keys();
     let is_ftp = project.ports(name).contains(&(Protocol::Tcp, FTP_PORT))
         || variables.any(|variable| variable.contains("PASV"));
-    (is_ftp && passes_stand_in(plan, name)).then(|| {
+    (is_ftp && is_behind_stand_in(plan, name)).then(|| {
         format!(
             "{name} looks like an FTP server, and passive transfers fail through sidecar's proxy. \
-             If the project's services use it, {DIRECT}."
+             If the project's services use it, {DIRECT_ADVICE}."
         )
     })
 }
 
-fn host_network(plan: &Plan<'_>, name: &str) -> Option<String> {
+fn host_network_note(plan: &Plan<'_>, name: &str) -> Option<String> {
     if plan.project.services[name].network_mode != "host" {
         return None;
     }

@@ -1,10 +1,10 @@
 //! The hosts that have the data of a service, as far as the cluster knows. Pure.
 
 use api_types::{Home, Instance};
-use discovery::docker::{choice::DataService, inventory::Inventory};
+use discovery::docker::{inventory::Inventory, placement::DataService};
 
 use super::Plan;
-use crate::project::{MountSource, mount::Persistence, servers::Removed};
+use crate::project::{MountSource, mount::Persistence, servers::RemovedService};
 
 impl<'a> Plan<'a> {
     /// The recorded home of a service, unless the service has no data any more.
@@ -43,13 +43,13 @@ impl<'a> Plan<'a> {
         let service = &self.project.services[name];
         let is_copy =
             |other: &&Instance| service.persistence(has_data(other)) == Persistence::Stateful;
-        let copies = self.elsewhere(name).filter(is_copy);
+        let copies = self.remote_instances(name).filter(is_copy);
         if let Some(home) = self.home(name) {
             return copies
                 .filter(|_| home.host != self.cluster.hostname)
                 .collect();
         }
-        let all = self.cluster.instances_of(self.project.qualified(name));
+        let all = self.cluster.instances_of(self.project.qualified_name(name));
         let own = all.filter(|own| own.hostname == self.cluster.hostname && !own.is_gone());
         let oldest = own.map(|own| (&own.created, &own.hostname)).min();
         let is_older =
@@ -64,7 +64,7 @@ impl<'a> Plan<'a> {
         }
         // If no running instance has data, ignore what an earlier release or agent classified as
         // data.
-        let mut running = self.elsewhere(name).peekable();
+        let mut running = self.remote_instances(name).peekable();
         if running.peek().is_some() && !running.any(has_data) {
             return None;
         }
@@ -72,7 +72,7 @@ impl<'a> Plan<'a> {
         // `data_host`.
         let has_deleted = |host: &str| {
             let inventory = self.cluster.inventories.of(host);
-            inventory.is_some_and(|inventory| !self.has_trace(name, inventory))
+            inventory.is_some_and(|inventory| !self.is_in_inventory(name, inventory))
         };
         let is_deleted = |record: &Instance| record.is_removed() && has_deleted(&record.hostname);
         let records = self
@@ -88,21 +88,25 @@ impl<'a> Plan<'a> {
     }
 
     /// Whether the host of an inventory has data of a service, or is meant to run it.
-    pub(crate) fn has_trace(&self, name: &str, inventory: &Inventory) -> bool {
+    pub(crate) fn is_in_inventory(&self, name: &str, inventory: &Inventory) -> bool {
         inventory.chosen.iter().any(|chosen| chosen == name)
-            || self.trace(name, inventory).is_some()
+            || self.find_in_inventory(name, inventory).is_some()
     }
 
     /// Returns an inventory's entry for a service, under its current name or one that the Compose
     /// file no longer has.
-    pub(crate) fn trace(&self, name: &str, inventory: &Inventory) -> Option<DataService> {
+    pub(crate) fn find_in_inventory(
+        &self,
+        name: &str,
+        inventory: &Inventory,
+    ) -> Option<DataService> {
         let (project, service) = (self.project, &self.project.services[name]);
         let is_meant = |other: &&DataService| {
             let mut paths = other.volume_paths.iter().chain(&other.directory_paths);
             if other.service == name {
                 service.is_stateful() || !other.volume_paths.is_empty()
             } else {
-                let instance = self.elsewhere(&other.service).next();
+                let instance = self.remote_instances(&other.service).next();
                 let image = instance
                     .map(|instance| &*instance.image)
                     .filter(|image| !image.is_empty());
@@ -110,7 +114,7 @@ impl<'a> Plan<'a> {
                     other.last_run.is_some() || inventory.chosen.contains(&other.service);
                 !project.services.contains_key(&other.service)
                     && paths.any(|path| {
-                        service.may_succeed(&Removed {
+                        service.may_be_rename_of(&RemovedService {
                             path,
                             image,
                             is_recent,
@@ -148,7 +152,7 @@ impl<'a> Plan<'a> {
 
     fn home_record(&self, name: &str) -> Option<&'a Home> {
         let homes = self.cluster.homes.as_ref()?;
-        homes.of(&self.project.qualified(name))
+        homes.for_service(&self.project.qualified_name(name))
     }
 }
 

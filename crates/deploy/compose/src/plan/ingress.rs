@@ -5,7 +5,7 @@
 
 use discovery::{
     docker::project::{INGRESS, PORTS_MAX},
-    parse_switch,
+    parse_bool,
 };
 
 use crate::plan::Plan;
@@ -18,18 +18,18 @@ impl Plan<'_> {
 
     /// Whether the label would give a service an ingress on this host.
     pub(crate) fn can_have_ingress(&self, name: &str) -> bool {
-        self.publishes_for_cluster(name) && self.obstacle_to_ingress(name).is_none()
+        self.publishes_for_cluster(name) && self.ingress_blocker(name).is_none()
     }
 
     /// Whether this host has the container of an ingress, wanted or not.
     pub fn has_ingress_container(&self, name: &str) -> bool {
-        self.container(&self.ingress_of(name))
+        self.container(&self.ingress_name(name))
             .is_some_and(|container| container.is_stand_in)
     }
 
     pub(crate) fn asks_for_ingress(&self, name: &str) -> bool {
         let label = self.project.services[name].label(INGRESS);
-        label.and_then(parse_switch) == Some(true)
+        label.and_then(parse_bool) == Some(true)
     }
 
     /// Whether a service publishes ports on a cluster host. Otherwise `SidecarIngress` is ignored,
@@ -44,7 +44,7 @@ impl Plan<'_> {
 
     /// Returns the reason, if any, why an ingress could not forward all of a service's published
     /// ports.
-    pub(crate) fn obstacle_to_ingress(&self, name: &str) -> Option<String> {
+    pub(crate) fn ingress_blocker(&self, name: &str) -> Option<String> {
         let (project, service) = (self.project, &self.project.services[name]);
         let count = service.declared_ports().len() + project.implied_ports(name).len();
         Some(if project.is_job(name) {

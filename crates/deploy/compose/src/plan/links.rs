@@ -13,12 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     plan::Plan,
-    project::targets::{alias, by_name, sides},
+    project::targets::{alias, by_name_target, split_link},
 };
 
 /// What a hostname resolves to for one caller.
 #[derive(Debug, Default)]
-pub(crate) struct Meaning<'a> {
+pub(crate) struct NameResolution<'a> {
     /// The services that have the name.
     pub(crate) services: BTreeSet<&'a str>,
     /// The link target for a new container, or `None` if Docker's DNS resolves the name.
@@ -26,10 +26,13 @@ pub(crate) struct Meaning<'a> {
 }
 
 /// Returns the hostnames under which `caller` can reach services other than jobs.
-pub(crate) fn meanings<'a>(plan: &Plan<'a>, caller: &'a str) -> BTreeMap<&'a str, Meaning<'a>> {
+pub(crate) fn name_resolutions<'a>(
+    plan: &Plan<'a>,
+    caller: &'a str,
+) -> BTreeMap<&'a str, NameResolution<'a>> {
     let (project, service) = (plan.project, &plan.project.services[caller]);
     let is_shared = |network: &str| service.networks.contains_key(network);
-    let mut meanings = BTreeMap::<&str, Meaning<'_>>::new();
+    let mut meanings = BTreeMap::<&str, NameResolution<'_>>::new();
     for (callee, other) in &project.services {
         if other.networks.keys().any(|network| is_shared(network)) && !project.is_job(callee) {
             for name in project.names_in(callee, is_shared) {
@@ -39,26 +42,26 @@ pub(crate) fn meanings<'a>(plan: &Plan<'a>, caller: &'a str) -> BTreeMap<&'a str
     }
     let mut callees = BTreeSet::from_iter(project.callees(caller));
     callees.retain(|callee| !plan.is_called_directly(callee));
-    for (name, Meaning { services, target }) in &mut meanings {
+    for (name, NameResolution { services, target }) in &mut meanings {
         *target = match services.first() {
             _ if !services.is_subset(&callees) => None,
             _ if services
                 .iter()
                 .all(|callee| has_named_targets(plan, callee)) =>
             {
-                Some(by_name(name))
+                Some(by_name_target(name))
             }
             Some(only) if services.len() == 1 => Some((*only).to_owned()),
             _ => None,
         };
     }
-    for (callee, name) in service.links.iter().map(|link| sides(link)) {
+    for (callee, name) in service.links.iter().map(|link| split_link(link)) {
         if callees.contains(callee) {
             let (services, target) = ([callee].into(), Some(callee.to_owned()));
-            meanings.insert(name, Meaning { services, target });
+            meanings.insert(name, NameResolution { services, target });
         }
     }
-    for (_, name) in service.external_links.iter().map(|link| sides(link)) {
+    for (_, name) in service.external_links.iter().map(|link| split_link(link)) {
         meanings.remove(name);
     }
     meanings
@@ -67,14 +70,14 @@ pub(crate) fn meanings<'a>(plan: &Plan<'a>, caller: &'a str) -> BTreeMap<&'a str
 /// The `external_links` of a local service or tool.
 pub(crate) fn links<'a>(plan: &Plan<'a>, caller: &'a str) -> Vec<String> {
     let link = |name: &str, target: &str| format!("{}:{name}", alias(target));
-    if let Some(container) = plan.lasting(caller) {
+    if let Some(container) = plan.retained_container(caller) {
         return container
             .links
             .iter()
             .map(|(name, target)| link(name, target))
             .collect();
     }
-    let meanings = meanings(plan, caller).into_iter();
+    let meanings = name_resolutions(plan, caller).into_iter();
     meanings
         .filter_map(|(name, meaning)| Some(link(name, &meaning.target?)))
         .collect()
@@ -85,7 +88,7 @@ pub(crate) fn link_aliases(plan: &Plan<'_>, name: &str, network: &str) -> Vec<St
     let mut aliases = vec![alias(name)];
     if has_named_targets(plan, name) {
         let names = plan.project.names_in(name, |other| other == network);
-        aliases.extend(names.into_iter().map(|name| alias(&by_name(name))));
+        aliases.extend(names.into_iter().map(|name| alias(&by_name_target(name))));
     }
     aliases
 }
@@ -94,7 +97,7 @@ pub(crate) fn link_aliases(plan: &Plan<'_>, name: &str, network: &str) -> Vec<St
 /// applies on a guest, and to a 0.4.0 container whose address callers may have cached.
 pub(crate) fn is_linked_in_place(plan: &Plan<'_>, name: &str) -> bool {
     let has_target = plan
-        .lasting(name)
+        .retained_container(name)
         .is_some_and(|container| container.targets.contains(name));
     plan.placement.stand_ins.contains_key(name)
         && (plan.cluster.is_guest || (has_target && !plan.previous.doubled.contains(name)))
@@ -103,7 +106,7 @@ pub(crate) fn is_linked_in_place(plan: &Plan<'_>, name: &str) -> bool {
 /// The service of the override file to which the links to a service lead.
 pub(crate) fn called_stand_in(plan: &Plan<'_>, name: &str) -> Option<String> {
     match plan.doubles.contains(name) {
-        true => Some(plan.double_of(name)),
+        true => Some(plan.adjacent_stand_in_name(name)),
         false => is_linked_in_place(plan, name).then(|| name.to_owned()),
     }
 }
@@ -112,8 +115,8 @@ pub(crate) fn called_stand_in(plan: &Plan<'_>, name: &str) -> Option<String> {
 /// just to add them.
 fn has_named_targets(plan: &Plan<'_>, name: &str) -> bool {
     let container = match plan.doubles.contains(name) {
-        true => plan.lasting(&plan.double_of(name)),
-        false => plan.lasting(name),
+        true => plan.retained_container(&plan.adjacent_stand_in_name(name)),
+        false => plan.retained_container(name),
     };
-    container.is_none_or(|container| container.targets.contains(&by_name(name)))
+    container.is_none_or(|container| container.targets.contains(&by_name_target(name)))
 }

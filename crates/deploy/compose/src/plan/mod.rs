@@ -29,8 +29,8 @@ use self::links::is_linked_in_place;
 pub use self::placement::{Placement, StandInPlacement};
 use crate::{
     options::Stage,
-    project::{LocalContainer, MountRecord, Project, storage::renew},
-    rules::{Advice, order::reachable},
+    project::{LocalContainer, MountRecord, Project, storage::upsert_record},
+    rules::{FixWording, order::reachable},
 };
 
 /// Maximum length of all names in [`Placement::announced`]. Every record of the project carries them.
@@ -132,10 +132,10 @@ impl<'a> Plan<'a> {
         cluster: &'a ClusterFacts,
         containers: &'a [LocalContainer],
     ) -> Self {
-        Self::of_stage(project, services, previous, cluster, containers, None)
+        Self::for_stage(project, services, previous, cluster, containers, None)
     }
 
-    pub fn of_stage(
+    pub fn for_stage(
         project: &'a Project,
         services: BTreeSet<String>,
         previous: Option<&Placement>,
@@ -162,7 +162,7 @@ impl<'a> Plan<'a> {
             },
             containers,
             removed_containers: previous.removed_containers(containers),
-            records: records(Some(&previous), containers),
+            records: mount_records(Some(&previous), containers),
             tools: BTreeSet::new(),
             remote_tools: BTreeMap::new(),
             doubles: BTreeSet::new(),
@@ -174,7 +174,7 @@ impl<'a> Plan<'a> {
             placement: Placement {
                 project: project.name.clone(),
                 services,
-                announced: announced(project, &previous),
+                announced: announced_services(project, &previous),
                 ..Placement::default()
             },
             previous,
@@ -196,14 +196,14 @@ impl<'a> Plan<'a> {
             }
         }
         plan.choose_doubles();
-        plan.choose_guesses();
+        plan.infer_settings();
         plan
     }
 
     /// Gives the mode `http` to the services that come to this host and have it on all others, so that a move keeps it.
     pub fn inherit_modes(&mut self) {
         for name in &self.local {
-            let mut others = self.elsewhere(name).peekable();
+            let mut others = self.remote_instances(name).peekable();
             let is_http = others.peek().is_some() && others.all(|other| other.mode == Mode::Http);
             let is_labelled = self.project.services[*name].label("ProxyMode").is_some();
             if is_http && !is_labelled && !self.previous.services.contains(*name) {
@@ -221,8 +221,8 @@ impl<'a> Plan<'a> {
                 self.local.contains(name) || self.placement.stand_ins.contains_key(name);
             // A stateful container may keep its link to a direct service, and a rollback may
             // restore an old container.
-            let may_be_linked =
-                !self.is_direct(name) || self.container(&self.double_of(name)).is_some();
+            let may_be_linked = !self.is_direct(name)
+                || self.container(&self.adjacent_stand_in_name(name)).is_some();
             if has_container
                 && may_be_linked
                 && !is_linked_in_place(self, name)
@@ -273,12 +273,12 @@ impl<'a> Plan<'a> {
     }
 
     /// Name of the stand-in beside a doubled service.
-    pub fn double_of(&self, name: &str) -> String {
+    pub fn adjacent_stand_in_name(&self, name: &str) -> String {
         self.added_name(name, "stand-in")
     }
 
     /// Name of the stand-in that publishes the ports of a service with the label `SidecarIngress`.
-    pub fn ingress_of(&self, name: &str) -> String {
+    pub fn ingress_name(&self, name: &str) -> String {
         self.added_name(name, "ingress")
     }
 
@@ -288,11 +288,11 @@ impl<'a> Plan<'a> {
     }
 
     /// Name of the service that waits for the lock of a job.
-    pub fn lock_of(&self, job: &str) -> String {
+    pub fn lock_name(&self, job: &str) -> String {
         self.added_name(job, "lock")
     }
 
-    pub(crate) fn is_first_call(&self) -> bool {
+    pub(crate) fn is_first_run(&self) -> bool {
         self.previous.project.is_empty()
     }
 
@@ -340,7 +340,7 @@ impl<'a> Plan<'a> {
     /// instance.
     fn may_have_finished(&self, name: &str) -> bool {
         let others = self.cluster.other_inventories();
-        self.project.may_end(name)
+        self.project.may_exit(name)
             && others
                 .flat_map(|other| &other.chosen)
                 .any(|chosen| chosen == name)
@@ -349,18 +349,18 @@ impl<'a> Plan<'a> {
     /// Instances of a service on other hosts, including dead hosts and removed instances.
     fn other_instances(&self, name: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
         let host = &self.cluster.hostname;
-        let all = self.cluster.instances_of(self.project.qualified(name));
+        let all = self.cluster.instances_of(self.project.qualified_name(name));
         all.filter(move |instance| instance.project.is_some() && instance.hostname != *host)
     }
 
     /// Instances of a service on other hosts, excluding removed ones.
-    pub fn elsewhere(&self, name: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
+    pub fn remote_instances(&self, name: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
         self.other_instances(name)
             .filter(|instance| !instance.is_removed())
     }
 
     pub(crate) fn runs_elsewhere(&self, name: &str) -> bool {
-        self.elsewhere(name).next().is_some()
+        self.remote_instances(name).next().is_some()
     }
 
     /// The names of all services in the user's files.
@@ -396,7 +396,7 @@ impl<'a> Plan<'a> {
         stand_in.has_check |= is_awaited && (is_running || !service.has_no_replicas());
         stand_in.is_active = self.is_active(name);
         if is_running && service.has_proxy_settings() && project.ports(name).is_empty() {
-            let ports = self.elsewhere(name).flat_map(Instance::named_ports);
+            let ports = self.remote_instances(name).flat_map(Instance::named_ports);
             stand_in.image_ports = ports
                 .filter(|port| !port.observed)
                 .map(|port| format!("{}/{}", port.port, port.kind))
@@ -406,13 +406,13 @@ impl<'a> Plan<'a> {
     }
 
     /// Returns the helper that words suggested fixes for the command that the user ran.
-    pub fn advice(&self) -> Advice {
-        Advice::for_stage(self.stage.as_ref())
+    pub fn advice(&self) -> FixWording {
+        FixWording::for_stage(self.stage.as_ref())
     }
 }
 
 /// Returns all known mount records, the oldest first.
-pub(crate) fn records(
+pub(crate) fn mount_records(
     previous: Option<&Placement>,
     containers: &[LocalContainer],
 ) -> Vec<MountRecord> {
@@ -430,7 +430,7 @@ pub(crate) fn records(
         container
             .records
             .iter()
-            .for_each(|record| renew(&mut records, record));
+            .for_each(|record| upsert_record(&mut records, record));
     }
     records
 }
@@ -451,7 +451,7 @@ fn with_jobs<'a>(project: &'a Project, mut open: Vec<&'a str>) -> BTreeSet<&'a s
 
 /// Returns the service names announced to the cluster. The previous list is kept while all its
 /// services exist, so adding a service changes no label.
-fn announced(project: &Project, previous: &Placement) -> BTreeSet<String> {
+fn announced_services(project: &Project, previous: &Placement) -> BTreeSet<String> {
     let earlier = &previous.announced;
     if !earlier.is_empty()
         && earlier

@@ -8,13 +8,13 @@ use problem::Problem;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    files::names::OVERRIDE_HEAD,
+    files::names::OVERRIDE_HEADER,
     project::{LocalContainer, MountRecord, MountSource, SavedContainer},
     rules::CheckId,
 };
 
 /// Prefix of the line that holds the placement. Later formats must still read this one.
-const MARK: &str = "# sidecar-compose-1: ";
+const PLACEMENT_PREFIX: &str = "# sidecar-compose-1: ";
 
 /// The decisions of one run. The next run keeps as many as it can, since Compose recreates each
 /// container whose settings change.
@@ -46,7 +46,7 @@ pub struct Placement {
     pub stand_ins: BTreeMap<String, StandInPlacement>,
     /// Inferred settings of the local services and tools. They are stored because a container does
     /// not distinguish them from its image's settings.
-    pub(crate) guesses: BTreeMap<String, Guesses>,
+    pub(crate) guesses: BTreeMap<String, InferredSettings>,
     /// Services with data that the user wants here although another host runs them.
     pub copies: BTreeSet<String>,
     /// Profiles that the user has given with `--profile`. Version 0.4.0 lacks the key.
@@ -99,7 +99,7 @@ pub struct StandInPlacement {
 /// Settings of a service that are inferred from the other services.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Guesses {
+pub(crate) struct InferredSettings {
     /// See `Project::implied_ports`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) ports: Vec<String>,
@@ -111,8 +111,10 @@ pub(crate) struct Guesses {
 impl Placement {
     /// Parses the placement from an override file. Returns `None` if sidecar did not write the
     /// file.
-    pub fn of_file(text: &str) -> Option<Self> {
-        let placement = text.lines().find_map(|line| line.strip_prefix(MARK))?;
+    pub fn from_override_file(text: &str) -> Option<Self> {
+        let placement = text
+            .lines()
+            .find_map(|line| line.strip_prefix(PLACEMENT_PREFIX))?;
         sys::json::decode(placement).ok()
     }
 
@@ -169,25 +171,25 @@ impl Placement {
             .collect()
     }
 
-    pub(crate) fn is_of_0_4_0(&self) -> bool {
+    pub(crate) fn is_from_0_4_0(&self) -> bool {
         !self.project.is_empty() && self.profiles.is_none()
     }
 
     /// Records that the user has overridden a check.
     pub fn override_check(&mut self, check: CheckId) {
-        self.overridden_sentences.extend(check.released_sentence());
+        self.overridden_sentences.extend(check.legacy_sentence());
         self.overridden.insert(check);
     }
 
     pub fn has_overridden(&self, check: &CheckId) -> bool {
-        let sentence = check.released_sentence();
+        let sentence = check.legacy_sentence();
         self.overridden.contains(check)
             || sentence.is_some_and(|sentence| self.overridden_sentences.contains(&sentence))
     }
 
     /// Warns if the Compose files differ from the previous run's. A forgotten `-f` would replace
     /// production settings with development ones.
-    pub fn change_of_files(&self, files: &[String]) -> Option<Problem> {
+    pub fn changed_files_warning(&self, files: &[String]) -> Option<Problem> {
         (!self.files.is_empty() && self.files != files).then(|| {
             Problem::warning(
                 "compose",
@@ -204,15 +206,15 @@ impl Placement {
         })
     }
 
-    pub fn head(&self) -> String {
+    pub fn header(&self) -> String {
         let name = if self.sets_name {
             format!("name: {:?}\n", self.project)
         } else {
             String::new()
         };
         format!(
-            "{OVERRIDE_HEAD} for this host. Do not edit or commit it.\n\
-             # Run the command again after each change of the project.\n{MARK}{}\n{name}",
+            "{OVERRIDE_HEADER} for this host. Do not edit or commit it.\n\
+             # Run the command again after each change of the project.\n{PLACEMENT_PREFIX}{}\n{name}",
             sys::json::encode_text(self)
         )
     }

@@ -30,12 +30,12 @@ impl<'a> Plan<'a> {
 
     /// Sorts the one-off commands into local tools and those that need another host.
     pub(crate) fn find_tools(&mut self) {
-        let commands = self.commands();
+        let commands = self.one_off_services();
         self.tools.clone_from(&commands);
         while let Some((name, needed)) = self
             .tools
             .iter()
-            .find_map(|name| Some((*name, self.missing_for(name, &commands)?)))
+            .find_map(|name| Some((*name, self.required_remote_service(name, &commands)?)))
         {
             self.tools.remove(name);
             self.remote_tools.insert(name, needed);
@@ -52,15 +52,15 @@ impl<'a> Plan<'a> {
             .iter()
             .filter(|(_, other)| other.depends_on.contains_key(needed) && project.is_job(needed));
         let instances = self
-            .elsewhere(needed)
-            .chain(waiting.flat_map(|(other, _)| self.elsewhere(other)));
+            .remote_instances(needed)
+            .chain(waiting.flat_map(|(other, _)| self.remote_instances(other)));
         let running = instances
             .filter(|instance| !instance.down)
             .map(|instance| &*instance.hostname)
             .min();
         match self.data_host(needed).or(running) {
-            Some(host) => format!("{}, such as {host}", project.qualified(needed)),
-            None => project.qualified(needed),
+            Some(host) => format!("{}, such as {host}", project.qualified_name(needed)),
+            None => project.qualified_name(needed),
         }
     }
 
@@ -85,7 +85,7 @@ impl<'a> Plan<'a> {
     }
 
     /// The inactive services without ports, on which only other commands depend.
-    fn commands(&self) -> BTreeSet<&'a str> {
+    fn one_off_services(&self) -> BTreeSet<&'a str> {
         let project = self.project;
         let mut commands = BTreeSet::from_iter(project.service_names());
         commands.retain(|name| {
@@ -98,7 +98,7 @@ impl<'a> Plan<'a> {
                 && !self.was_active(name)
                 && project.ports(name).is_empty()
                 && !is_server()
-                && !self.is_addressed(name)
+                && !self.is_referenced_by_address(name)
         });
         let depends_on = |name: &str| project.services[name].depends_on.keys().map(String::as_str);
         let servers = self
@@ -114,15 +114,15 @@ impl<'a> Plan<'a> {
 
     /// Whether another service's settings contain this service's address. A service that already
     /// ran here as a tool stays a tool, since no other host may run it.
-    fn is_addressed(&self, name: &str) -> bool {
+    fn is_referenced_by_address(&self, name: &str) -> bool {
         let (project, hosts) = (self.project, self.project.host_names(name));
         let mut others = project.callees(name).map(|other| &project.services[other]);
         self.container(name).is_none_or(|own| own.is_stand_in)
-            && others.any(|other| hosts.iter().any(|host| other.addresses(host)))
+            && others.any(|other| hosts.iter().any(|host| other.uses_as_address(host)))
     }
 
     /// The service on whose host a command has to run; `None` if this host has all that it uses.
-    fn missing_for(&self, name: &'a str, commands: &BTreeSet<&str>) -> Option<&'a str> {
+    fn required_remote_service(&self, name: &'a str, commands: &BTreeSet<&str>) -> Option<&'a str> {
         let (project, has_other_volume) = (self.project, self.has_other_volume(name));
         let is_missing = |other: &&str| {
             let is_required = project.services[name]
@@ -131,7 +131,7 @@ impl<'a> Plan<'a> {
             let may_own_files =
                 self.is_active(other) || (has_other_volume && !commands.contains(other));
             (is_required && (project.is_job(other) || !self.is_active(other)))
-                || (may_own_files && !project.shared(name, other).is_empty())
+                || (may_own_files && !project.shared_resources(name, other).is_empty())
         };
         let others = project.service_names();
         match others.filter(|other| !self.is_here(other)).find(is_missing) {
@@ -152,6 +152,6 @@ impl<'a> Plan<'a> {
             .volumes
             .iter()
             .filter(|mount| mount.is_named_volume());
-        volumes.any(|volume| !local().any(|local| project.are_split(volume, local)))
+        volumes.any(|volume| !local().any(|local| project.share_local_files(volume, local)))
     }
 }

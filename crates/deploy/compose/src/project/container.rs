@@ -11,17 +11,17 @@ use api_types::selection::short_id;
 use catalog::Timestamp;
 use discovery::{
     docker::{
-        choice::FILES,
         compose::SERVICE,
+        placement::FILES,
         project::{ACCEPTED_COPY, DATA, DIRECT, NAME, SERVICES, STAND_IN},
     },
-    parse_switch,
+    parse_bool,
 };
-use docker::{ContainerMount, ContainerState, Description, HealthState, RestartPolicy};
+use docker::{ContainerInspect, ContainerMount, ContainerState, HealthState, RestartPolicy};
 
-use super::mount::Role;
+use super::mount::MountRole;
 use crate::project::{
-    contents::resolved,
+    contents::resolve_symlinks,
     storage::{MountRecord, MountSource},
     targets,
 };
@@ -114,11 +114,11 @@ pub struct LocalContainer {
 }
 
 impl LocalContainer {
-    pub fn new(project: &str, container: &Description) -> Self {
+    pub fn new(project: &str, container: &ContainerInspect) -> Self {
         let (state, config) = (&container.state, &container.config);
         let (networks, mounts) = (&container.network_settings, container.mounts());
         let label = |name| config.label(name).unwrap_or_default();
-        let created = time(&container.created).unwrap_or(Timestamp::EPOCH);
+        let created = parse_docker_time(&container.created).unwrap_or(Timestamp::EPOCH);
         let fixed_addresses: Vec<_> = networks.fixed_addresses().collect();
         Self {
             id: short_id(&container.id).to_owned(),
@@ -131,7 +131,8 @@ impl LocalContainer {
             exit_code: state.exit_code,
             is_out_of_memory: state.exit_code != 0 && state.is_out_of_memory == Some(true),
             has_started_once: container.restart_count == 0
-                && time(&state.started_at).is_some_and(|at| at.since(created) < FIRST_START_DELAY),
+                && parse_docker_time(&state.started_at)
+                    .is_some_and(|at| at.since(created) < FIRST_START_DELAY),
             restarts: container.restart_count,
             restart_policy: container.restart_policy(),
             health: state.health.status,
@@ -154,7 +155,7 @@ impl LocalContainer {
                 .any(|mount| mount.is_data_volume() || mount.is_writable_bind()),
             records: mounts
                 .iter()
-                .filter_map(|mount| record(label(SERVICE), mount, created))
+                .filter_map(|mount| mount_record(label(SERVICE), mount, created))
                 .collect(),
             path_variables: path_variables(&config.env),
             variables: variable_digests(&config.env),
@@ -163,7 +164,8 @@ impl LocalContainer {
                 .filter(|mount| mount.name.is_empty())
                 .map(|mount| (mount.destination.clone(), mount.source.clone()))
                 .collect(),
-            last_run: time(&state.started_at).max(time(&state.finished_at)),
+            last_run: parse_docker_time(&state.started_at)
+                .max(parse_docker_time(&state.finished_at)),
             anonymous_volume: mounts
                 .iter()
                 .find(|mount| mount.is_data_volume() && mount.is_anonymous())
@@ -190,7 +192,7 @@ impl LocalContainer {
             addresses: networks.addresses().collect(),
             fixed_addresses,
             is_http: label("ProxyMode") == "http",
-            is_direct: parse_switch(label(DIRECT)) == Some(true),
+            is_direct: parse_bool(label(DIRECT)) == Some(true),
             stop_timeout: config
                 .stop_timeout
                 .and_then(|seconds| seconds.try_into().ok())
@@ -231,7 +233,7 @@ impl LocalContainer {
     }
 
     /// The tag of its image; empty if it has none.
-    pub(crate) fn version(&self) -> &str {
+    pub(crate) fn image_tag(&self) -> &str {
         let last_part = self
             .image
             .as_deref()
@@ -252,17 +254,18 @@ fn host_port((port, published): (&str, &str)) -> Option<String> {
 }
 
 /// Returns `None` for a mount that holds no data.
-fn record(service: &str, mount: &ContainerMount, since: Timestamp) -> Option<MountRecord> {
+fn mount_record(service: &str, mount: &ContainerMount, since: Timestamp) -> Option<MountRecord> {
     let source = Path::new(&mount.source);
-    let source = if mount.is_writable_bind() && Role::of_path(source) == Role::Data {
-        MountSource::Path(resolved(source))
-    } else if !mount.is_data_volume() {
-        return None;
-    } else if mount.is_anonymous() {
-        MountSource::Anonymous(mount.name.clone())
-    } else {
-        MountSource::Volume(mount.name.clone())
-    };
+    let source =
+        if mount.is_writable_bind() && MountRole::from_bind_source(source) == MountRole::Data {
+            MountSource::Path(resolve_symlinks(source))
+        } else if !mount.is_data_volume() {
+            return None;
+        } else if mount.is_anonymous() {
+            MountSource::Anonymous(mount.name.clone())
+        } else {
+            MountSource::Volume(mount.name.clone())
+        };
     Some(MountRecord {
         service: service.to_owned(),
         path: mount.destination.clone(),
@@ -289,6 +292,6 @@ fn variable_digests(environment: &[String]) -> BTreeMap<String, u64> {
 }
 
 /// Parses a Docker timestamp. Returns `None` for the year 1, which means "never".
-fn time(text: &str) -> Option<Timestamp> {
+fn parse_docker_time(text: &str) -> Option<Timestamp> {
     text.parse().ok().filter(|time| *time > Timestamp::EPOCH)
 }

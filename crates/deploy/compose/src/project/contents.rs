@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use crate::{
     files::tree::{is_placeholder, sample},
-    project::storage::{Contents, Files, MountSource},
+    project::storage::{FileState, MountContents, MountSource},
 };
 
 /// Maximum number of entries that are read. A larger volume counts as filled.
@@ -51,8 +51,11 @@ pub(crate) async fn archive_has_data(mut archive: impl AsyncRead + Unpin) -> io:
 /// Scans a host path that containers have mounted from `since` onwards. Also returns the relative
 /// path of a file that a container wrote: one that is newer than `since`, or whose owner differs
 /// from that of `root`'s parent.
-pub(crate) fn of_path(root: &Path, since: Option<Timestamp>) -> (Contents, Option<PathBuf>) {
-    let mut contents = Contents::default();
+pub(crate) fn scan_host_path(
+    root: &Path,
+    since: Option<Timestamp>,
+) -> (MountContents, Option<PathBuf>) {
+    let mut contents = MountContents::default();
     if !root.try_exists().unwrap_or(true) {
         return (contents, None);
     }
@@ -63,14 +66,14 @@ pub(crate) fn of_path(root: &Path, since: Option<Timestamp>) -> (Contents, Optio
     let is_written = |file: &Metadata| {
         Some(file.uid()) != owner || since.is_some_and(|since| modified(file) >= Some(since))
     };
-    contents.files = Files::None;
+    contents.files = FileState::None;
     let mut written = None;
     let outcome = visit_files(root, |path, file| {
         // A copy may preserve the mtime, and `chown` updates the ctime, so prefer the birth time.
         let changed = Timestamp::EPOCH.plus(Duration::from_secs(file.ctime().unsigned_abs()));
         let born = file.created().map_or(changed, Timestamp::from);
-        contents.made = contents.made.max(Some(born)).max(modified(file));
-        contents.files = Files::Unwritten;
+        contents.filled_at = contents.filled_at.max(Some(born)).max(modified(file));
+        contents.files = FileState::Unwritten;
         if written.is_none() && is_written(file) {
             contents.shows_use =
                 (file.ctime(), file.ctime_nsec()) == (file.mtime(), file.mtime_nsec());
@@ -79,14 +82,14 @@ pub(crate) fn of_path(root: &Path, since: Option<Timestamp>) -> (Contents, Optio
     });
     // Assume that an unreadable directory belongs to a database.
     if written.is_some() || outcome.is_err() {
-        contents.files = Files::Data;
+        contents.files = FileState::Data;
     }
     (contents, written)
 }
 
 /// Whether a source is a path of the host that is missing or holds no data.
 pub fn is_empty_bind(source: &MountSource) -> bool {
-    matches!(source, MountSource::Path(path) if !of_path(path, None).0.is_filled())
+    matches!(source, MountSource::Path(path) if !scan_host_path(path, None).0.is_filled())
 }
 
 /// Whether a directory has a name such as `log`, `logs` or `nginx-logs`.
@@ -110,7 +113,7 @@ pub(crate) fn has_only_logs(root: &Path) -> bool {
             return true;
         }
         if let Ok(file) = File::open(path) {
-            let start = start_of(path);
+            let start = read_first_bytes(path);
             // After logrotate's `copytruncate`, a log may begin with a hole.
             let has_hole = start.iter().all(|byte| *byte == 0);
             return !start.contains(&0) || (has_hole && ends_with_newline(file));
@@ -142,7 +145,7 @@ fn visit_files(root: &Path, mut visit: impl FnMut(&Path, &Metadata)) -> io::Resu
 }
 
 /// Returns a path without the symbolic links in the part of it that exists, such as `current` among release directories.
-pub fn resolved(path: &Path) -> PathBuf {
+pub fn resolve_symlinks(path: &Path) -> PathBuf {
     let real = path.ancestors().find_map(|known| {
         let mut real = known.canonicalize().ok()?;
         real.extend(path.strip_prefix(known).ok()?);
@@ -157,7 +160,7 @@ pub(super) fn may_hold_data(path: &Path) -> bool {
         Ok(metadata) if metadata.is_file() => {
             // A text file is configuration or a script. A database file is empty at first, and
             // binary later.
-            let start = start_of(path);
+            let start = read_first_bytes(path);
             start.is_empty() || start.contains(&0)
         }
         Ok(metadata) => metadata.is_dir() && !has_only_scripts(path),
@@ -169,11 +172,12 @@ pub(super) fn may_hold_data(path: &Path) -> bool {
 fn has_only_scripts(directory: &Path) -> bool {
     let entries = directory.read_dir().into_iter().flatten().flatten();
     let mut paths = entries.map(|entry| entry.path()).peekable();
-    paths.peek().is_some() && paths.all(|path| path.is_file() && start_of(&path).starts_with(b"#!"))
+    paths.peek().is_some()
+        && paths.all(|path| path.is_file() && read_first_bytes(&path).starts_with(b"#!"))
 }
 
 /// The first bytes of a file; none if it cannot be read.
-fn start_of(path: &Path) -> Vec<u8> {
+fn read_first_bytes(path: &Path) -> Vec<u8> {
     let mut start = Vec::new();
     let _ = File::open(path).and_then(|file| file.take(512).read_to_end(&mut start));
     start
@@ -186,7 +190,7 @@ mod tests {
     use super::*;
 
     fn path_has_data(path: &Path) -> bool {
-        of_path(path, None).0.is_filled()
+        scan_host_path(path, None).0.is_filled()
     }
 
     #[test]
@@ -200,17 +204,17 @@ mod tests {
             .set_modified(std::time::UNIX_EPOCH)
             .unwrap();
         let look = || {
-            let (contents, written) = of_path(&root, Some(Timestamp::EPOCH.next()));
+            let (contents, written) = scan_host_path(&root, Some(Timestamp::EPOCH.next()));
             (contents.files, written)
         };
-        assert_eq!(look(), (Files::Unwritten, None));
+        assert_eq!(look(), (FileState::Unwritten, None));
         fs::write(root.join("rows"), "").unwrap();
-        assert_eq!(look(), (Files::Data, Some("rows".into())));
+        assert_eq!(look(), (FileState::Data, Some("rows".into())));
 
         std::os::unix::fs::symlink(&root, project.path().join("current")).unwrap();
         assert_eq!(
-            resolved(&project.path().join("current/new")),
-            resolved(&root).join("new")
+            resolve_symlinks(&project.path().join("current/new")),
+            resolve_symlinks(&root).join("new")
         );
     }
 

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use super::{ComposeService, Mount, Role, contents::is_named_for_logs};
+use super::{ComposeService, MountRole, ServiceMount, contents::is_named_for_logs};
 
 /// The files that describe the host itself.
 const IDENTITY_FILES: [&str; 11] = [
@@ -39,7 +39,7 @@ const SYSTEM_TREES: [&str; 8] = [
 /// Temporary directories shared by all processes on a host.
 const TEMPORARY_DIRECTORIES: [&str; 2] = ["/tmp", "/var/tmp"];
 
-impl Mount {
+impl ServiceMount {
     /// Whether the source is the host's temporary directory, whose files say nothing about a service.
     pub(crate) fn is_temporary_directory(&self) -> bool {
         TEMPORARY_DIRECTORIES
@@ -51,17 +51,17 @@ impl Mount {
 impl ComposeService {
     /// Whether `mount` exposes the host itself rather than project files. Certificates under `/etc`
     /// count as project files.
-    pub fn shows_host(&self, mount: &Mount, project_directory: &Path) -> bool {
+    pub fn exposes_host(&self, mount: &ServiceMount, project_directory: &Path) -> bool {
         let path = Path::new(&mount.source);
         let is_monitor = self
             .volumes
             .iter()
             .any(|own| ["/", "/proc", "/sys"].contains(&&*own.source));
         match mount.role {
-            Role::Logs => true,
+            MountRole::Logs => true,
             _ if is_named_for_logs(path) => true,
             _ if !mount.is_bind() || path.starts_with(project_directory) => false,
-            Role::System if !path.starts_with("/etc") => true,
+            MountRole::System if !path.starts_with("/etc") => true,
             _ => {
                 (is_monitor && !path.is_file())
                     || IDENTITY_FILES.iter().any(|name| path.ends_with(name))

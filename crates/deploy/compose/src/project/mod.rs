@@ -21,7 +21,7 @@ use std::{
 use catalog::Protocol;
 use discovery::{
     docker::project::{DATA, DIRECT, PORTS_MAX},
-    parse_switch,
+    parse_bool,
 };
 use docker::RestartPolicy;
 use routes::PortKey;
@@ -30,15 +30,15 @@ use serde_json::{Map, Value};
 
 pub use self::{
     container::LocalContainer,
-    mount::{Mount, Role},
+    mount::{MountRole, ServiceMount},
     saved_container::SavedContainer,
-    storage::{Contents, Files, MountRecord, MountSource, Scan},
+    storage::{FileState, MountContents, MountRecord, MountScan, MountSource},
 };
 use self::{
     mount::Persistence,
     sections::{
-        Attachment, Build, Condition, Copied, Dependency, Deploy, Healthcheck, Hook, Network, Port,
-        Volume, Volumes,
+        Build, Condition, Dependency, Deploy, Healthcheck, Hook, Network, NetworkAttachment, Port,
+        Volume, Volumes, WithRawJson,
     },
 };
 
@@ -69,14 +69,14 @@ pub struct Project {
     pub document: String,
     /// What this host has in the mount sources of its services.
     #[serde(skip)]
-    pub(crate) scan: Scan,
+    pub(crate) scan: MountScan,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct ComposeService {
     pub image: Option<String>,
-    pub build: Option<Copied<Build>>,
+    pub build: Option<WithRawJson<Build>>,
     pub platform: Value,
     pub command: Value,
     pub(crate) entrypoint: Value,
@@ -90,8 +90,8 @@ pub struct ComposeService {
     pub environment: Map<String, Value>,
     secrets: Vec<Value>,
     configs: Vec<Value>,
-    pub networks: BTreeMap<String, Copied<Attachment>>,
-    pub depends_on: BTreeMap<String, Copied<Dependency>>,
+    pub networks: BTreeMap<String, WithRawJson<NetworkAttachment>>,
+    pub depends_on: BTreeMap<String, WithRawJson<Dependency>>,
     pub profiles: Vec<String>,
     /// Whether `up` starts the service although it is in a profile.
     #[serde(skip)]
@@ -109,9 +109,9 @@ pub struct ComposeService {
     pid: String,
     ipc: String,
     pub(crate) volumes_from: Vec<String>,
-    pub volumes: Vec<Mount>,
+    pub volumes: Vec<ServiceMount>,
     pub(crate) expose: Vec<String>,
-    pub(crate) ports: Vec<Copied<Port>>,
+    pub(crate) ports: Vec<WithRawJson<Port>>,
 }
 
 impl Project {
@@ -137,7 +137,7 @@ impl Project {
     }
 
     /// Marks the bind mounts that hold source code. `directory` is the project directory.
-    pub(crate) fn find_sources(&mut self, directory: &Path) {
+    pub(crate) fn mark_source_mounts(&mut self, directory: &Path) {
         let directory = Path::new(".").join(directory).canonicalize().ok();
         for service in self.services.values_mut() {
             let context = service.build_context().map(str::to_owned);
@@ -150,12 +150,12 @@ impl Project {
     }
 
     /// Returns the cluster-wide name of a service, even one that was removed from the project.
-    pub fn qualified(&self, name: &str) -> String {
+    pub fn qualified_name(&self, name: &str) -> String {
         format!(
             "{}/{name}",
             self.services
                 .get(name)
-                .and_then(ComposeService::own_project)
+                .and_then(ComposeService::project_override)
                 .unwrap_or(&self.name)
         )
     }
@@ -192,7 +192,7 @@ impl Project {
     }
 
     /// Whether the caller's variables or command mention one of the callee's hostnames.
-    pub fn names(&self, caller: &str, callee: &str) -> bool {
+    pub fn refers_to(&self, caller: &str, callee: &str) -> bool {
         let mut hosts = self.host_names(callee).into_iter();
         hosts.any(|host| self.services[caller].mentions(host))
     }
@@ -277,7 +277,7 @@ impl Project {
         let mut others = self.services.keys().filter(|other| *other != name);
         (self.has_sibling(name) || !service.entrypoint.is_null())
             && !self.is_called(name)
-            && !others.any(|other| self.names(other, name))
+            && !others.any(|other| self.refers_to(other, name))
     }
 
     /// Whether another service, which is no job, has the same image or build.
@@ -315,7 +315,7 @@ impl Project {
             .services
             .get(owner)
             .and_then(|owner| owner.container_name.as_deref());
-        let joined = self.services[user].joined();
+        let joined = self.services[user].joined_services();
         joined.filter_map(move |(key, joined)| {
             (joined == owner || Some(joined) == container_name).then_some(key)
         })
@@ -348,7 +348,7 @@ impl Project {
     }
 
     /// Names the mounts and namespaces that two services share, and that cannot span hosts.
-    pub fn shared(&self, name: &str, other_name: &str) -> Vec<String> {
+    pub fn shared_resources(&self, name: &str, other_name: &str) -> Vec<String> {
         let (service, other) = (&self.services[name], &self.services[other_name]);
         let mut things = Vec::new();
         for (user, owner) in [(name, other_name), (other_name, name)] {
@@ -359,20 +359,23 @@ impl Project {
             if other
                 .volumes
                 .iter()
-                .any(|theirs| self.are_split(mount, theirs))
+                .any(|theirs| self.share_local_files(mount, theirs))
             {
-                things.push(mount.title());
+                things.push(mount.display_name());
             }
         }
         things
     }
 
-    pub fn contents(&self, mount: &Mount) -> Contents {
-        self.scan.of(mount.real_source.as_ref())
+    pub fn contents(&self, mount: &ServiceMount) -> MountContents {
+        self.scan.contents_of(mount.real_source.as_ref())
     }
 
     /// The secrets and configs of a service, as the project declares them.
-    pub fn grants<'a>(&'a self, service: &'a ComposeService) -> impl Iterator<Item = &'a Value> {
+    pub fn secrets_and_configs<'a>(
+        &'a self,
+        service: &'a ComposeService,
+    ) -> impl Iterator<Item = &'a Value> {
         let kinds = [
             (&service.secrets, &self.secrets),
             (&service.configs, &self.configs),
@@ -384,7 +387,7 @@ impl Project {
         })
     }
 
-    pub fn has_driver(&self, mount: &Mount) -> bool {
+    pub fn has_driver(&self, mount: &ServiceMount) -> bool {
         self.volumes
             .get(&mount.source)
             .is_some_and(Volume::has_driver)
@@ -406,7 +409,7 @@ impl Project {
     }
 
     /// Whether a service may exit successfully on its own, such as one that seeds a bucket.
-    pub fn may_end(&self, name: &str) -> bool {
+    pub fn may_exit(&self, name: &str) -> bool {
         self.services
             .get(name)
             .is_some_and(|service| !service.runs_forever() && self.ports(name).is_empty())
@@ -430,7 +433,7 @@ impl Project {
     }
 
     /// The fixed addresses of all services in a network, wherever they run.
-    pub(crate) fn fixed_in(&self, network: &str) -> BTreeSet<IpAddr> {
+    pub(crate) fn static_addresses_in(&self, network: &str) -> BTreeSet<IpAddr> {
         let services = self.services.values();
         let attachments = services.filter_map(|service| service.networks.get(network));
         attachments
@@ -443,13 +446,15 @@ impl Project {
     pub(crate) fn undescribed_networks(&self) -> Vec<String> {
         self.networks
             .iter()
-            .filter(|(name, network)| network.external && !self.fixed_in(name).is_empty())
+            .filter(|(name, network)| {
+                network.external && !self.static_addresses_in(name).is_empty()
+            })
             .map(|(name, _)| name.clone())
             .collect()
     }
 
     /// Whether two mounts share files on one host, but would see different files on separate hosts.
-    pub fn are_split(&self, one: &Mount, other: &Mount) -> bool {
+    pub fn share_local_files(&self, one: &ServiceMount, other: &ServiceMount) -> bool {
         if one.kind != other.kind
             || one.source.is_empty()
             || !(one.holds_data() || other.holds_data())
@@ -458,7 +463,8 @@ impl Project {
         }
         let is_remote = self.volumes.get(&one.source).is_some_and(Volume::is_remote);
         // A service that mounts its source code does not use other services' data below it.
-        let contains = |outer: &Mount, inner: &Mount| !outer.is_source && outer.contains(inner);
+        let contains =
+            |outer: &ServiceMount, inner: &ServiceMount| !outer.is_source && outer.contains(inner);
         !is_remote && (one.source == other.source || contains(one, other) || contains(other, one))
     }
 }
@@ -469,12 +475,12 @@ impl ComposeService {
     }
 
     /// The value of the label `SidecarProject`, which overrides the project name.
-    pub fn own_project(&self) -> Option<&str> {
+    pub fn project_override(&self) -> Option<&str> {
         self.label("SidecarProject").filter(|name| !name.is_empty())
     }
 
     pub fn is_hidden(&self) -> bool {
-        self.label("SidecarDiscover").and_then(parse_switch) == Some(false)
+        self.label("SidecarDiscover").and_then(parse_bool) == Some(false)
     }
 
     pub fn build_context(&self) -> Option<&str> {
@@ -487,7 +493,7 @@ impl ComposeService {
     }
 
     pub(crate) fn is_direct(&self) -> bool {
-        self.label(DIRECT).and_then(parse_switch) == Some(true)
+        self.label(DIRECT).and_then(parse_bool) == Some(true)
     }
 
     pub(crate) fn has_check(&self) -> bool {
@@ -523,7 +529,7 @@ impl ComposeService {
     /// The value of the label `SidecarData`, by which the user says whether the service stores
     /// data.
     pub fn data_label(&self) -> Option<bool> {
-        self.label(DATA).and_then(parse_switch)
+        self.label(DATA).and_then(parse_bool)
     }
 
     /// Classifies the service's data. The caller supplies `has_anonymous_volume`, since only a
@@ -543,11 +549,11 @@ impl ComposeService {
     }
 
     /// The first mount in which the service may store data.
-    pub fn data_mount(&self) -> Option<&Mount> {
+    pub fn data_mount(&self) -> Option<&ServiceMount> {
         self.data_mounts().next()
     }
 
-    pub fn data_mounts(&self) -> impl Iterator<Item = &Mount> {
+    pub fn data_mounts(&self) -> impl Iterator<Item = &ServiceMount> {
         self.volumes.iter().filter(|mount| mount.holds_data())
     }
 
@@ -557,13 +563,13 @@ impl ComposeService {
     }
 
     /// The data mount with this source, at whichever path.
-    pub(crate) fn mount_of(&self, source: &MountSource) -> Option<&Mount> {
+    pub(crate) fn mount_of(&self, source: &MountSource) -> Option<&ServiceMount> {
         self.data_mounts()
             .find(|mount| mount.real_source.as_ref() == Some(source))
     }
 
     /// The first mount with data that lies below the source code of another service.
-    pub fn data_in_source_of(&self, other: &Self) -> Option<&Mount> {
+    pub fn data_in_source_of(&self, other: &Self) -> Option<&ServiceMount> {
         self.volumes.iter().find(|inner| {
             let mut outer = other.volumes.iter();
             !inner.is_source && outer.any(|outer| outer.is_source && outer.contains(inner))
@@ -571,7 +577,7 @@ impl ComposeService {
     }
 
     /// The `VIRTUAL_*` variables, which configure nginx-proxy.
-    pub fn virtual_variables(&self) -> Map<String, Value> {
+    pub fn nginx_proxy_variables(&self) -> Map<String, Value> {
         let mut variables = self.environment.clone();
         variables.retain(|name, _| name.starts_with("VIRTUAL_"));
         variables
@@ -581,7 +587,7 @@ impl ComposeService {
     pub fn has_proxy_settings(&self) -> bool {
         let mut labels = self.labels.keys();
         labels.any(|label| label.starts_with("traefik.") || label.starts_with("caddy"))
-            || !self.virtual_variables().is_empty()
+            || !self.nginx_proxy_variables().is_empty()
     }
 
     /// The required services in `depends_on`.
@@ -594,7 +600,7 @@ impl ComposeService {
     }
 
     /// The services whose namespaces or volumes it joins, each with the key that says so.
-    pub fn joined(&self) -> impl Iterator<Item = (&'static str, &str)> {
+    pub fn joined_services(&self) -> impl Iterator<Item = (&'static str, &str)> {
         let modes = [
             ("network_mode", &self.network_mode),
             ("pid", &self.pid),
@@ -613,14 +619,14 @@ impl ComposeService {
     /// Whether the service's variables or command contain this hostname.
     pub fn mentions(&self, host: &str) -> bool {
         let mut words = self
-            .texts()
+            .config_strings()
             .flat_map(|text| text.split(|char| !is_in_host_name(char)));
         words.any(|word| word == host)
     }
 
     /// Whether the service uses `host` as an address: in a URL, or in a variable such as
     /// `SMTP_HOST`. A bare word such as `test` does not count.
-    pub(crate) fn addresses(&self, host: &str) -> bool {
+    pub(crate) fn uses_as_address(&self, host: &str) -> bool {
         let is_for_hosts = |name: &str| {
             let name = name.to_ascii_uppercase();
             let mut endings = ["HOST", "HOSTNAME", "SERVER", "ADDR", "ADDRESS"].iter();
@@ -628,11 +634,13 @@ impl ComposeService {
         };
         let mut variables = self.environment.iter();
         variables.any(|(name, value)| *value == host && is_for_hosts(name))
-            || self.texts().any(|text| host_of_url(text) == Some(host))
+            || self
+                .config_strings()
+                .any(|text| host_of_url(text) == Some(host))
     }
 
     /// The values of its variables, and the words of its command.
-    fn texts(&self) -> impl Iterator<Item = &str> {
+    fn config_strings(&self) -> impl Iterator<Item = &str> {
         let words = self.command.as_array().into_iter().flatten();
         self.environment
             .values()
@@ -643,7 +651,7 @@ impl ComposeService {
     /// The ports that the service's variables and command use together with this hostname.
     fn ports_of_host(&self, host: &str) -> Vec<u16> {
         let mut ports = Vec::new();
-        for text in self.texts() {
+        for text in self.config_strings() {
             ports.extend(numbers_after(&format!("{host}:"), text));
             if format!("{text}/").contains(&format!("http://{host}/")) {
                 ports.push(80);

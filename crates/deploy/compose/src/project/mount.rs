@@ -8,14 +8,14 @@ use docker::{is_for_logs_or_sockets, is_scratch_path};
 use serde::Deserialize;
 
 use crate::project::{
-    contents::{may_hold_data, resolved},
+    contents::{may_hold_data, resolve_symlinks},
     sections::{Volumes, unescaped},
     storage::{MountRecord, MountSource},
 };
 
 /// What a mount is for. Every decision about data or sent files starts from this.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Role {
+pub enum MountRole {
     /// Part of the host, such as Docker's socket, or else memory or scratch space.
     #[default]
     System,
@@ -27,10 +27,10 @@ pub enum Role {
     Data,
 }
 
-impl Role {
+impl MountRole {
     /// Classifies a writable bind mount by its files, since few users mark configuration and
     /// sockets as read-only.
-    pub(crate) fn of_path(path: &Path) -> Self {
+    pub(crate) fn from_bind_source(path: &Path) -> Self {
         if is_system_path(path) {
             Self::System
         } else if may_hold_data(path) {
@@ -52,7 +52,7 @@ pub(crate) enum Persistence {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct Mount {
+pub struct ServiceMount {
     #[serde(rename = "type")]
     pub(crate) kind: String,
     /// Name of a volume, or a path of the host; empty for an anonymous volume.
@@ -60,7 +60,7 @@ pub struct Mount {
     pub target: String,
     pub read_only: bool,
     #[serde(skip)]
-    pub role: Role,
+    pub role: MountRole,
     /// Whether the mount holds source code: it is the project directory or the service's build
     /// context.
     #[serde(skip)]
@@ -70,39 +70,39 @@ pub struct Mount {
     pub real_source: Option<MountSource>,
 }
 
-impl Mount {
+impl ServiceMount {
     /// Sets `real_source` and `role`. `volumes` are the project's top-level volumes.
     pub(crate) fn classify(&mut self, volumes: &Volumes) {
         let path = PathBuf::from(unescaped(&self.source));
         (self.real_source, self.role) = match &*self.kind {
             "volume" if self.is_anonymous() && is_scratch_path(&self.target) => {
-                (None, Role::System)
+                (None, MountRole::System)
             }
-            "volume" if self.is_anonymous() => (None, Role::Data),
+            "volume" if self.is_anonymous() => (None, MountRole::Data),
             "volume" => {
                 let volume = volumes.get(&self.source);
                 let name = volume
                     .and_then(|volume| volume.name.as_ref())
                     .unwrap_or(&self.source);
-                (Some(MountSource::Volume(name.to_owned())), Role::Data)
+                (Some(MountSource::Volume(name.to_owned())), MountRole::Data)
             }
             "bind" => (
-                Some(MountSource::Path(resolved(&path))),
-                Role::of_path(&path),
+                Some(MountSource::Path(resolve_symlinks(&path))),
+                MountRole::from_bind_source(&path),
             ),
-            _ => (None, Role::System),
+            _ => (None, MountRole::System),
         };
         self.role = match self.role {
-            Role::System => Role::System,
-            _ if self.read_only => Role::ReadOnly,
-            Role::Data if is_for_logs_or_sockets(&self.target) => Role::Logs,
+            MountRole::System => MountRole::System,
+            _ if self.read_only => MountRole::ReadOnly,
+            MountRole::Data if is_for_logs_or_sockets(&self.target) => MountRole::Logs,
             role => role,
         };
     }
 
     /// Whether a service may store files in this mount.
     pub(crate) fn holds_data(&self) -> bool {
-        matches!(self.role, Role::Data | Role::Logs)
+        matches!(self.role, MountRole::Data | MountRole::Logs)
     }
 
     /// Whether the mount's target is this container path.
@@ -152,10 +152,10 @@ impl Mount {
         }
     }
 
-    pub(crate) fn title_with_path(&self) -> String {
+    pub(crate) fn display_name_with_path(&self) -> String {
         match &self.real_source {
             Some(source) => format!("{source} at {}", self.target),
-            None => self.title(),
+            None => self.display_name(),
         }
     }
 
@@ -179,7 +179,7 @@ impl Mount {
     }
 
     /// Describes the mount for use in a message.
-    pub fn title(&self) -> String {
+    pub fn display_name(&self) -> String {
         match (&*self.kind, &*self.source) {
             ("bind", path) => path.to_owned(),
             (_, "") => format!("the volume at {}", self.target),

@@ -31,7 +31,7 @@ pub struct SavedContainer {
 
 impl SavedContainer {
     /// Describes a stopped container, and scans its bind mounts.
-    pub fn of(mut container: LocalContainer) -> Self {
+    pub fn from_container(mut container: LocalContainer) -> Self {
         // Any other value may be a secret that happens to begin with a slash.
         container
             .path_variables

@@ -4,7 +4,7 @@
 use std::{collections::HashMap, net::IpAddr, ops::Deref};
 
 use catalog::Protocol;
-use docker::{Exec, Pool, RestartPolicy};
+use docker::{Exec, IpamPool, RestartPolicy};
 use routes::PortKey;
 use serde::{
     Deserialize, Deserializer,
@@ -20,12 +20,12 @@ pub fn unescaped(text: &str) -> String {
 /// Parsed settings together with their raw JSON, so that the override file can repeat all keys,
 /// even those of a newer Compose.
 #[derive(Debug, Default)]
-pub struct Copied<T> {
+pub struct WithRawJson<T> {
     known: T,
     pub(crate) whole: Value,
 }
 
-impl<T> Deref for Copied<T> {
+impl<T> Deref for WithRawJson<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -33,7 +33,7 @@ impl<T> Deref for Copied<T> {
     }
 }
 
-impl<'de, T: DeserializeOwned + Default> Deserialize<'de> for Copied<T> {
+impl<'de, T: DeserializeOwned + Default> Deserialize<'de> for WithRawJson<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let whole = Value::deserialize(deserializer)?;
         let known = Option::<T>::deserialize(&whole).map_err(D::Error::custom)?;
@@ -82,14 +82,14 @@ pub(crate) enum Condition {
 /// A service's settings for one network.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct Attachment {
+pub struct NetworkAttachment {
     aliases: Vec<String>,
     ipv4_address: Option<String>,
     ipv6_address: Option<String>,
     pub(crate) mac_address: Option<String>,
 }
 
-impl Attachment {
+impl NetworkAttachment {
     pub(crate) fn aliases(&self) -> impl Iterator<Item = &str> {
         self.aliases.iter().map(String::as_str)
     }
@@ -177,7 +177,7 @@ pub(crate) struct UpdateConfig {
     /// Number of containers to replace at a time; 0 means all at once.
     pub(crate) parallelism: usize,
     pub(crate) monitor: Option<String>,
-    pub(crate) order: Order,
+    pub(crate) order: UpdateOrder,
     pub(crate) failure_action: FailureAction,
 }
 
@@ -192,7 +192,7 @@ pub(crate) enum FailureAction {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Order {
+pub(crate) enum UpdateOrder {
     StartFirst,
     StopFirst,
     #[default]
@@ -245,7 +245,7 @@ pub struct Network {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Ipam {
-    config: Vec<Pool>,
+    config: Vec<IpamPool>,
 }
 
 impl Network {
@@ -254,7 +254,7 @@ impl Network {
         matches!(self.driver.as_deref(), None | Some("bridge"))
     }
 
-    pub(crate) fn pools(&self) -> &[Pool] {
+    pub(crate) fn pools(&self) -> &[IpamPool] {
         &self.ipam.config
     }
 

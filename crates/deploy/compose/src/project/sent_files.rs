@@ -4,12 +4,16 @@
 use std::path::PathBuf;
 
 use crate::{
-    files::{Directory, Mount, below},
+    files::{ProjectDirectory, ProjectMount, relative_path},
     project::{FILES_LABEL, Project, sections::unescaped},
 };
 
 impl Project {
-    pub fn add_labels(&mut self, directory: &Directory, variable: impl Fn(&str) -> Option<String>) {
+    pub fn add_labels(
+        &mut self,
+        directory: &ProjectDirectory,
+        variable: impl Fn(&str) -> Option<String>,
+    ) {
         let manifest = &directory.record.manifest;
         for label in &manifest.labels {
             if let Some(service) = self.services.get_mut(&label.service) {
@@ -22,13 +26,13 @@ impl Project {
         let contents = self.services.iter().map(|(name, service)| {
             // Compose copies these secrets and configs into a new container, but does not detect
             // changes to them.
-            let copied =
-                self.grants(service)
-                    .filter_map(|grant| match grant["environment"].as_str() {
-                        Some(name) => variable(name),
-                        None => grant["content"].as_str().map(str::to_owned),
-                    });
-            manifest.mounted(name, &mounts) + &copied.collect::<String>()
+            let copied = self.secrets_and_configs(service).filter_map(|grant| {
+                match grant["environment"].as_str() {
+                    Some(name) => variable(name),
+                    None => grant["content"].as_str().map(str::to_owned),
+                }
+            });
+            manifest.mount_fingerprint(name, &mounts) + &copied.collect::<String>()
         });
         let contents: Vec<_> = contents.collect();
         for (service, contents) in self
@@ -47,21 +51,24 @@ impl Project {
     }
 
     /// The paths in the project directory that are mounted into containers.
-    pub fn mounts_in(&self, Directory { root, record }: &Directory) -> Vec<Mount> {
+    pub fn mounts_in(
+        &self,
+        ProjectDirectory { root, record }: &ProjectDirectory,
+    ) -> Vec<ProjectMount> {
         let mut mounts = Vec::new();
         for (name, service) in &self.services {
             let binds = service.volumes.iter().filter(|mount| mount.is_bind());
             let read_only = |source: &str| {
                 let source = PathBuf::from(unescaped(source));
-                Some(Mount {
+                Some(ProjectMount {
                     service: name.clone(),
-                    path: below(root, &source)?,
+                    path: relative_path(root, &source)?,
                     is_missing: !source.exists(),
-                    ..Mount::default()
+                    ..ProjectMount::default()
                 })
             };
             mounts.extend(binds.filter_map(|bind| {
-                Some(Mount {
+                Some(ProjectMount {
                     is_writable: bind.holds_data()
                         && !bind.is_source
                         && service.data_label() != Some(false),
@@ -70,7 +77,7 @@ impl Project {
                 })
             }));
             mounts.extend(
-                self.grants(service)
+                self.secrets_and_configs(service)
                     .filter_map(|grant| read_only(grant["file"].as_str()?)),
             );
         }

@@ -16,7 +16,7 @@ const GENERIC_PATHS: [&str; 6] = [
 const REDIS_FAMILY: [&str; 4] = ["dragonfly", "keydb", "redis", "valkey"];
 
 /// A service that the project no longer has.
-pub(crate) struct Removed<'a> {
+pub(crate) struct RemovedService<'a> {
     /// The container path at which the service stored its data.
     pub(crate) path: &'a str,
     pub(crate) image: Option<&'a str>,
@@ -26,9 +26,10 @@ pub(crate) struct Removed<'a> {
 
 impl ComposeService {
     /// Whether this service looks like a removed one under another name.
-    pub(crate) fn may_succeed(&self, removed: &Removed<'_>) -> bool {
+    pub(crate) fn may_be_rename_of(&self, removed: &RemovedService<'_>) -> bool {
         let images = removed.image.zip(self.image.as_deref());
-        let has_other_program = images.is_some_and(|(old, new)| program(old) != program(new));
+        let has_other_program =
+            images.is_some_and(|(old, new)| application_name(old) != application_name(new));
         self.stores_at(removed.path)
             && (!GENERIC_PATHS.contains(&removed.path) || (removed.is_recent && !has_other_program))
     }
@@ -45,13 +46,13 @@ impl ComposeService {
         let mut hints = [Some(name), self.image.as_deref(), args.first().copied()]
             .into_iter()
             .flatten();
-        hints.any(|hint| program(hint) == "redis")
+        hints.any(|hint| application_name(hint) == "redis")
             && !args.windows(2).any(|pair| pair == ["--save", ""])
     }
 }
 
 /// Returns the last part of an image name, without the tag. All Redis variants give `redis`.
-fn program(image: &str) -> &str {
+fn application_name(image: &str) -> &str {
     let last = image.rsplit('/').next().unwrap_or(image);
     let name = last.split([':', '@']).next().unwrap_or(last);
     if REDIS_FAMILY.iter().any(|server| name.contains(server)) {

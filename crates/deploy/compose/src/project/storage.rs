@@ -38,17 +38,17 @@ pub struct MountRecord {
 
 /// Result of scanning a volume or bind mount.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Contents {
-    pub files: Files,
+pub struct MountContents {
+    pub files: FileState,
     /// Whether the source was in use rather than just copied: Compose created the volume, or a
     /// process wrote the data in place.
     pub shows_use: bool,
     /// When the source was created or filled.
-    pub(crate) made: Option<Timestamp>,
+    pub(crate) filled_at: Option<Timestamp>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Files {
+pub enum FileState {
     /// The mount source does not exist.
     #[default]
     Missing,
@@ -60,10 +60,10 @@ pub enum Files {
 
 /// The scan results for the mount sources that matter to this run.
 #[derive(Debug, Default)]
-pub struct Scan {
+pub struct MountScan {
     /// The time of the scan.
     pub(crate) at: Option<Timestamp>,
-    pub(crate) contents: Vec<(MountSource, Contents)>,
+    pub(crate) contents: Vec<(MountSource, MountContents)>,
     /// The directories that a service stops mounting, and that hold only logs.
     pub(crate) log_directories: Vec<MountSource>,
     /// The mount sources of running containers of other projects, each with the container's name.
@@ -73,15 +73,15 @@ pub struct Scan {
 }
 
 /// Adds a mount record, or marks a matching former record as current again.
-pub(crate) fn renew(records: &mut Vec<MountRecord>, record: &MountRecord) {
+pub(crate) fn upsert_record(records: &mut Vec<MountRecord>, record: &MountRecord) {
     match records.iter_mut().find(|known| known.is_same(record)) {
         Some(known) => known.is_former = false,
         None => records.push(record.clone()),
     }
 }
 
-impl Scan {
-    pub(crate) fn of(&self, source: Option<&MountSource>) -> Contents {
+impl MountScan {
+    pub(crate) fn contents_of(&self, source: Option<&MountSource>) -> MountContents {
         let found = self
             .contents
             .iter()
@@ -90,14 +90,14 @@ impl Scan {
     }
 }
 
-impl Contents {
+impl MountContents {
     pub(crate) fn is_filled(self) -> bool {
-        self.files > Files::None
+        self.files > FileState::None
     }
 }
 
-impl From<Files> for Contents {
-    fn from(files: Files) -> Self {
+impl From<FileState> for MountContents {
+    fn from(files: FileState) -> Self {
         Self {
             files,
             ..Self::default()

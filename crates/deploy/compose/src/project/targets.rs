@@ -6,7 +6,7 @@ pub(crate) const PROJECT_VARIABLE: &str = "${COMPOSE_PROJECT_NAME}";
 
 /// Returns the hostname and target of a container's link, or `None` for a user-defined link.
 pub(crate) fn parse_link(link: &str, project: &str) -> Option<(String, String)> {
-    let (alias, name) = sides(link);
+    let (alias, name) = split_link(link);
     Some((name.to_owned(), parse_alias(alias, project)?))
 }
 
@@ -24,11 +24,11 @@ fn suffix(project: &str) -> String {
     format!(".{project}.stand-in")
 }
 
-pub(crate) fn by_name(name: &str) -> String {
+pub(crate) fn by_name_target(name: &str) -> String {
     format!("{name}.by-name")
 }
 
 /// Splits `OTHER:NAME` or `OTHER`.
-pub(crate) fn sides(link: &str) -> (&str, &str) {
+pub(crate) fn split_link(link: &str) -> (&str, &str) {
     link.split_once(':').unwrap_or((link, link))
 }

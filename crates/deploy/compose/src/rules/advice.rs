@@ -7,7 +7,7 @@ use crate::options::Stage;
 
 /// The command that a fix has to work for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Advice {
+pub enum FixWording {
     /// `sidecar compose` or `sidecar deploy`, typed on the host.
     Deploy,
     Up,
@@ -17,7 +17,7 @@ pub enum Advice {
     PartialUp,
 }
 
-impl Advice {
+impl FixWording {
     pub fn for_stage(stage: Option<&Stage>) -> Self {
         stage.map_or(Self::Deploy, |stage| {
             Self::for_up(&stage.subjects, stage.has_move_flag)
@@ -35,7 +35,7 @@ impl Advice {
     }
 
     /// The flag that overrides a data check.
-    pub fn force(self) -> &'static str {
+    pub fn force_flag(self) -> &'static str {
         match self {
             Self::Move => "--force instead of --move-data",
             Self::Deploy | Self::Up | Self::PartialUp => "--force",
@@ -43,7 +43,7 @@ impl Advice {
     }
 
     /// How to run a service on a host.
-    pub fn add(self, service: &str, host: &str) -> String {
+    pub fn how_to_add(self, service: &str, host: &str) -> String {
         self.choose(
             format!("add {service} to the arguments of this command on {host}"),
             format!("list {service} under {host} in sidecar.yaml"),
@@ -51,7 +51,7 @@ impl Advice {
     }
 
     /// How to stop running a service on the host that reports the problem.
-    pub fn remove(self, service: &str, host: &str) -> String {
+    pub fn how_to_remove(self, service: &str, host: &str) -> String {
         self.choose(
             format!("leave {service} out of the arguments of this command"),
             format!("remove {service} from {host} in sidecar.yaml"),
@@ -82,15 +82,15 @@ impl Advice {
     }
 
     /// How to mark the data of a service as disposable.
-    pub fn disposable(self, service: &str) -> String {
+    pub fn how_to_mark_disposable(self, service: &str) -> String {
         self.choose(
             format!("give {service} the label SidecarData=false"),
             format!("set `{service}: {{data: false}}` under `services` in sidecar.yaml"),
         )
     }
 
-    /// Like [`Advice::disposable`], for all services that share a mount.
-    pub fn separable(self) -> &'static str {
+    /// Like [`FixWording::how_to_mark_disposable`], for all services that share a mount.
+    pub fn how_to_mark_all_disposable(self) -> &'static str {
         self.choose(
             "give each service the label SidecarData=false",
             "set `data: false` for each under `services` in sidecar.yaml",
@@ -98,7 +98,7 @@ impl Advice {
     }
 
     /// How to resolve a conflict with another project of the same name.
-    pub fn name_conflict(self) -> String {
+    pub fn how_to_rename_project(self) -> String {
         let rename = self.choose("COMPOSE_PROJECT_NAME in .env", "`name` in sidecar.yaml");
         format!(
             "rename your project with {rename}; if both are the same project, use the same \

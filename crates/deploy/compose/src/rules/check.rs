@@ -2,12 +2,12 @@
 
 use problem::{Problem, Severity};
 use serde::{Deserialize, Serialize};
-use sys::text::at_most;
+use sys::text::format_list_up_to;
 
 use crate::options::DeployOptions;
 
 /// Maximum number of hosts or services listed in a check's sentence in version 0.4.0.
-const RELEASED_NAMED_MAX: usize = 8;
+const LEGACY_NAMES_MAX: usize = 8;
 
 /// A reason to refuse a plan, or to warn. As JSON it is a [`Problem`] with one more key, which version 0.6.0 ignores.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -23,7 +23,7 @@ pub struct FailedCheck {
 /// Identifies a check. If the code or the subjects change, the user has to override it again.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CheckId {
-    pub code: Code,
+    pub code: CheckCode,
     #[serde(default)]
     pub subjects: Vec<String>,
 }
@@ -32,7 +32,7 @@ pub struct CheckId {
 /// both, so they never change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Code {
+pub enum CheckCode {
     NoGossipKey,
     AgentNotReady,
     /// Subjects: the project, and the hosts of another project with the same name.
@@ -67,7 +67,7 @@ pub enum Code {
 
 impl FailedCheck {
     pub(crate) fn new(
-        code: Code,
+        code: CheckCode,
         subjects: impl IntoIterator<Item: Into<String>>,
         problem: Problem,
     ) -> Self {
@@ -79,19 +79,19 @@ impl FailedCheck {
     }
 
     pub fn data_at_risk(service: &str, problem: Problem) -> Self {
-        Self::new(Code::DataAtRisk, [service], problem.about(service))
+        Self::new(CheckCode::DataAtRisk, [service], problem.about(service))
     }
 
     pub fn is_about_data(&self) -> bool {
         matches!(
             self.id.code,
-            Code::SecondCopy
-                | Code::EmptyCopy
-                | Code::OutdatedCopy
-                | Code::AbandonedData
-                | Code::Relocation
-                | Code::SecondWriter
-                | Code::DataAtRisk
+            CheckCode::SecondCopy
+                | CheckCode::EmptyCopy
+                | CheckCode::OutdatedCopy
+                | CheckCode::AbandonedData
+                | CheckCode::Relocation
+                | CheckCode::SecondWriter
+                | CheckCode::DataAtRisk
         )
     }
 
@@ -109,7 +109,7 @@ impl FailedCheck {
     /// would read like an error.
     pub fn into_problem(self, options: &DeployOptions) -> Problem {
         match options.force && self.may_override(options) {
-            true => self.problem.demoted().fix("").run(""),
+            true => self.problem.into_warning().fix("").run(""),
             false => self.problem,
         }
     }
@@ -124,32 +124,32 @@ impl From<Problem> for FailedCheck {
 
 impl CheckId {
     /// Whether the check has this code and first subject.
-    pub fn is(&self, code: Code, subject: &str) -> bool {
+    pub fn is(&self, code: CheckCode, subject: &str) -> bool {
         self.code == code && self.subjects.first().is_some_and(|first| first == subject)
     }
 
     /// The sentence that identifies the check in version 0.4.0, or `None` if that version lacks the
     /// check. Never reword these.
-    pub fn released_sentence(&self) -> Option<String> {
-        let list = |names: &[String]| at_most(names, RELEASED_NAMED_MAX);
-        let words = |names: &str| at_most(names.split(' '), RELEASED_NAMED_MAX);
+    pub fn legacy_sentence(&self) -> Option<String> {
+        let list = |names: &[String]| format_list_up_to(names, LEGACY_NAMES_MAX);
+        let words = |names: &str| format_list_up_to(names.split(' '), LEGACY_NAMES_MAX);
         Some(match (self.code, &self.subjects[..]) {
-            (Code::NoGossipKey, []) => "the agent has no gossip key".to_owned(),
-            (Code::AgentNotReady, []) => {
+            (CheckCode::NoGossipKey, []) => "the agent has no gossip key".to_owned(),
+            (CheckCode::AgentNotReady, []) => {
                 "the agent may not know the services of the other hosts yet".to_owned()
             }
-            (Code::NameConflict, [project, hosts @ ..]) => {
+            (CheckCode::NameConflict, [project, hosts @ ..]) => {
                 format!("another project named {project} runs on {}", list(hosts))
             }
-            (Code::UnseenProject, [project]) => {
+            (CheckCode::UnseenProject, [project]) => {
                 format!("this guest sees no service of the project {project}")
             }
-            (Code::SecondCopy, [service, hosts @ ..]) => {
+            (CheckCode::SecondCopy, [service, hosts @ ..]) => {
                 format!("{service} already runs on {}", list(hosts))
             }
-            (Code::EmptyCopy, [service, host]) => format!("{service} has its data on {host}"),
-            (Code::AbandonedData, [service]) => format!("{service} has data on this host"),
-            (Code::Separation, [thing, local, remote]) => format!(
+            (CheckCode::EmptyCopy, [service, host]) => format!("{service} has its data on {host}"),
+            (CheckCode::AbandonedData, [service]) => format!("{service} has data on this host"),
+            (CheckCode::Separation, [thing, local, remote]) => format!(
                 "{} would share {thing} with {}, but not a host",
                 words(local),
                 words(remote)

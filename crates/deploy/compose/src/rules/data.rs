@@ -6,13 +6,13 @@
 use problem::Problem;
 use serde::{Deserialize, Serialize};
 
-use super::{advice::Advice, check::FailedCheck};
+use super::{advice::FixWording, check::FailedCheck};
 
 const PART: &str = "data";
 
 /// What one host knows of the data of a service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Data {
+pub enum DataState {
     #[default]
     None,
     /// The Compose file declares data, and this host does not have it.
@@ -27,9 +27,9 @@ pub enum Data {
 #[derive(Debug, Default)]
 pub struct HostFacts<'a> {
     /// The host's display name in messages. `member` is its name in the cluster.
-    pub title: &'a str,
+    pub display_name: &'a str,
     pub member: &'a str,
-    pub data: Data,
+    pub data: DataState,
     /// The member that this host knows as the home of the service.
     pub home: Option<&'a str>,
     /// Whether the service is placed on this host before the run. `is_target` is the same for after
@@ -42,7 +42,7 @@ pub struct HostFacts<'a> {
 
 /// Whether the data of a service follows it to another host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Copying {
+pub enum CopyMode {
     No,
     /// The user has passed `--move-data`.
     Requested,
@@ -57,12 +57,12 @@ pub struct Decision {
     /// leave two homes either.
     pub change_of_home: Option<(usize, usize)>,
     /// A conflict between hosts. The facts of a single host never produce one.
-    pub conflict: Option<Conflict>,
+    pub conflict: Option<PlacementConflict>,
 }
 
 /// A placement that breaks the data rule. Hosts are identified by index.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Conflict {
+pub enum PlacementConflict {
     /// The service would change its host without its data.
     OtherHost { from: usize, to: usize },
     /// Several hosts have data, and only the copy on `target` would still be used.
@@ -71,11 +71,16 @@ pub enum Conflict {
     SeveralTargets(Vec<usize>),
 }
 
-pub fn apply(service: &str, hosts: &[HostFacts<'_>], copying: Copying, advice: Advice) -> Decision {
+pub fn apply(
+    service: &str,
+    hosts: &[HostFacts<'_>],
+    copying: CopyMode,
+    advice: FixWording,
+) -> Decision {
     let positions = |test: fn(&HostFacts<'_>) -> bool| {
         Vec::from_iter((0..hosts.len()).filter(|host| test(&hosts[*host])))
     };
-    let holders = positions(|host| host.data == Data::Here);
+    let holders = positions(|host| host.data == DataState::Here);
     let targets = positions(|host| host.is_target);
     let runs_on_data = |host: &usize| holders.contains(host) && hosts[*host].is_placed;
     let risks = Vec::from_iter(hosts.iter().flat_map(|host| host.risks.clone()));
@@ -88,27 +93,28 @@ pub fn apply(service: &str, hosts: &[HostFacts<'_>], copying: Copying, advice: A
         ..Decision::default()
     };
     match (&holders[..], &targets[..]) {
-        _ if copying == Copying::Planned => Decision::default(),
+        _ if copying == CopyMode::Planned => Decision::default(),
         ([], &[target]) => {
-            let unreached = unreached_home(service, hosts, &hosts[target], advice);
+            let unreached = check_home_in_run(service, hosts, &hosts[target], advice);
             report(unreached.into_iter().chain(risks).collect())
         }
-        _ if hosts.iter().all(|host| host.data == Data::None) => report(risks),
+        _ if hosts.iter().all(|host| host.data == DataState::None) => report(risks),
         ([from], [to]) if from == to => report(risks),
         (&[from], &[to]) => Decision {
             failed_checks: Vec::new(),
             change_of_home: Some((from, to)),
-            conflict: (copying == Copying::No).then_some(Conflict::OtherHost { from, to }),
+            conflict: (copying == CopyMode::No)
+                .then_some(PlacementConflict::OtherHost { from, to }),
         },
         // A host reports no risk for a copy that the user has already abandoned with `--force`.
         (_, [to]) if holders.contains(to) && risks.iter().all(FailedCheck::is_warning) => {
             report(risks)
         }
-        (_, &[target]) => refuse(Conflict::SeveralCopies { holders, target }),
+        (_, &[target]) => refuse(PlacementConflict::SeveralCopies { holders, target }),
         // Copies that the user forced may keep running, but an old volume must not become another
         // copy.
         _ if targets.iter().all(runs_on_data) => report(risks),
-        _ => refuse(Conflict::SeveralTargets(targets)),
+        _ => refuse(PlacementConflict::SeveralTargets(targets)),
     }
 }
 
@@ -118,9 +124,9 @@ pub fn redirected_by_image(
     variable: &str,
     old: &str,
     new: &str,
-    advice: Advice,
+    advice: FixWording,
 ) -> FailedCheck {
-    let force = advice.force();
+    let force = advice.force_flag();
     let cause = match old == new {
         true => format!(
             "its image sets {variable}={new}, but its volume is no longer mounted at that path"
@@ -138,11 +144,11 @@ pub fn redirected_by_image(
 
 /// Fails if the service's home is not part of this run. A target host that has not joined yet
 /// cannot know that itself.
-fn unreached_home(
+fn check_home_in_run(
     name: &str,
     hosts: &[HostFacts<'_>],
     target: &HostFacts<'_>,
-    advice: Advice,
+    advice: FixWording,
 ) -> Option<FailedCheck> {
     let home = hosts.iter().find_map(|host| host.home)?;
     if target.home.is_some() || hosts.iter().any(|host| host.member == home) {
@@ -152,14 +158,14 @@ fn unreached_home(
         PART,
         format!(
             "{name} has its data on {home}, and would start on {} without it",
-            target.title
+            target.display_name
         ),
     )
     .because(format!("{home} is skipped, or missing from sidecar.yaml"))
     .fix(format!(
         "{}; if {home} is lost, use {}, and restore a backup",
-        advice.move_data(name, home, target.title),
-        advice.force()
+        advice.move_data(name, home, target.display_name),
+        advice.force_flag()
     ));
     Some(FailedCheck::data_at_risk(name, problem))
 }

@@ -9,8 +9,8 @@ pub mod teardown;
 pub mod verification;
 
 pub use self::{
-    advice::Advice,
-    check::{CheckId, Code, FailedCheck},
-    data::{Copying, Data, HostFacts},
-    order::{Action, Calls, Graph, Pending},
+    advice::FixWording,
+    check::{CheckCode, CheckId, FailedCheck},
+    data::{CopyMode, DataState, HostFacts},
+    order::{Action, CallOrdering, DependencyGraph, PendingWork},
 };

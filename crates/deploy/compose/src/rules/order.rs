@@ -19,7 +19,7 @@ pub enum Action {
 
 /// The work that is left for a service.
 #[derive(Debug, Clone, Copy)]
-pub struct Pending<'a> {
+pub struct PendingWork<'a> {
     pub service: &'a str,
     pub action: Action,
     /// All services that are replaced in the same step, since they share a namespace.
@@ -28,7 +28,7 @@ pub struct Pending<'a> {
 
 /// How much a call that is not declared in `depends_on` affects the order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Calls {
+pub enum CallOrdering {
     /// `sidecar deploy` uses such calls only to break ties.
     Advisory,
     /// Under `sidecar up`, a callee has the new version on all hosts before its caller gets it on any.
@@ -39,14 +39,14 @@ type Edges<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
 /// The dependencies among the services of a project.
 #[derive(Debug)]
-pub struct Graph<'a> {
+pub struct DependencyGraph<'a> {
     /// Direct and transitive `depends_on` edges.
     requires: Edges<'a>,
     /// Edges from a caller to the services that its settings mention.
     names: Edges<'a>,
     /// The transitive closure of `requires` and `names` together.
     uses: Edges<'a>,
-    calls: Calls,
+    calls: CallOrdering,
 }
 
 /// Returns all nodes at the end of one or more edges from `start`.
@@ -70,13 +70,13 @@ fn leads_one_way(edges: &Edges<'_>, from: &str, to: &str) -> bool {
     has_edge(edges, from, to) && !has_edge(edges, to, from)
 }
 
-impl<'a> Graph<'a> {
+impl<'a> DependencyGraph<'a> {
     /// Builds the graph. `depends_on` and `names` each take a service and a possible dependency.
     pub fn new(
         services: &[&'a str],
         depends_on: impl Fn(&str, &str) -> bool,
         names: impl Fn(&str, &str) -> bool,
-        calls: Calls,
+        calls: CallOrdering,
     ) -> Self {
         let all = || services.iter().copied();
         let direct = |test: &dyn Fn(&str, &str) -> bool| {
@@ -108,10 +108,10 @@ impl<'a> Graph<'a> {
     /// Whether a service starts after another, and stops before it.
     pub fn follows(&self, service: &str, other: &str) -> bool {
         leads_one_way(&self.requires, service, other)
-            || (self.calls == Calls::Binding && leads_one_way(&self.uses, service, other))
+            || (self.calls == CallOrdering::Binding && leads_one_way(&self.uses, service, other))
     }
 
-    fn waits_for(&self, work: &Pending<'_>, other: &Pending<'_>) -> bool {
+    fn waits_for(&self, work: &PendingWork<'_>, other: &PendingWork<'_>) -> bool {
         match (work.action, other.action) {
             // A job does not wait for the replacement of a service that it merely names.
             (Action::Run, Action::Replace) => {
@@ -122,17 +122,17 @@ impl<'a> Graph<'a> {
     }
 
     /// The services that come before unrelated work: the goals, such as jobs, and everything that they need.
-    pub fn urgent(
+    pub fn priority_services(
         &self,
-        open: &[Pending<'_>],
-        is_goal: impl Fn(&Pending<'_>) -> bool,
+        open: &[PendingWork<'_>],
+        is_goal: impl Fn(&PendingWork<'_>) -> bool,
     ) -> BTreeSet<&'a str> {
-        let needs = |goal: &Pending<'_>, other: &Pending<'_>| match self.calls {
+        let needs = |goal: &PendingWork<'_>, other: &PendingWork<'_>| match self.calls {
             _ if goal.service == other.service => true,
-            Calls::Advisory => {
+            CallOrdering::Advisory => {
                 other.action == Action::Start && self.calls(goal.service, other.service)
             }
-            Calls::Binding => self.waits_for(goal, other),
+            CallOrdering::Binding => self.waits_for(goal, other),
         };
         let mut urgent = BTreeSet::new();
         for work in open {
@@ -149,12 +149,12 @@ impl<'a> Graph<'a> {
     /// Ties go to the lowest `preference`.
     pub fn next<P: Ord>(
         &self,
-        open: &[Pending<'_>],
+        open: &[PendingWork<'_>],
         urgent: &BTreeSet<&str>,
-        preference: impl Fn(&Pending<'_>) -> P,
+        preference: impl Fn(&PendingWork<'_>) -> P,
     ) -> Vec<usize> {
-        let rank = |work: &Pending<'_>| {
-            let delays_companion = |other: &Pending<'_>| {
+        let rank = |work: &PendingWork<'_>| {
+            let delays_companion = |other: &PendingWork<'_>| {
                 let mut companions = work.companions.iter();
                 !work.companions.contains(&other.service)
                     && companions.any(|companion| self.follows(companion, other.service))

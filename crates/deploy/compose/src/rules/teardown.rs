@@ -11,16 +11,16 @@ use serde::{Deserialize, Serialize};
 /// The top-level `volumes` of one version of a project. This type is part of the SSH protocol.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Declarations {
+pub struct VolumeDeclarations {
     /// The declared volumes, by their keys in the Compose file.
-    pub volumes: BTreeMap<String, Declaration>,
+    pub volumes: BTreeMap<String, VolumeDeclaration>,
     /// Whether a file that may declare further external volumes cannot be parsed.
     pub is_incomplete: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Declaration {
+pub struct VolumeDeclaration {
     pub name: VolumeName,
     pub is_external: bool,
 }
@@ -49,15 +49,15 @@ pub struct VolumeFacts<'a> {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict<'a> {
+pub enum VolumeAction<'a> {
     Delete,
     /// The volume has nothing to do with the project.
     Unrelated,
-    Keep(Reason<'a>),
+    Keep(KeepReason<'a>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reason<'a> {
+pub enum KeepReason<'a> {
     External,
     /// A file has an external volume whose name is unknown.
     MaybeExternal,
@@ -67,7 +67,11 @@ pub enum Reason<'a> {
 
 /// Decides whether to delete a volume. `files` are the readable versions of the project: the
 /// checkout's and the deployed one.
-pub fn judge<'a>(project: &str, volume: VolumeFacts<'a>, files: &[Declarations]) -> Verdict<'a> {
+pub fn decide_volume<'a>(
+    project: &str,
+    volume: VolumeFacts<'a>,
+    files: &[VolumeDeclarations],
+) -> VolumeAction<'a> {
     let name = volume.name;
     let is_declared = files.iter().any(|file| file.owns(project, name));
     let is_related = match volume.owner {
@@ -78,21 +82,21 @@ pub fn judge<'a>(project: &str, volume: VolumeFacts<'a>, files: &[Declarations])
         }
     };
     if !is_related {
-        Verdict::Unrelated
+        VolumeAction::Unrelated
     } else if let Some(reason) = files.iter().find_map(|file| file.protects(project, volume)) {
-        Verdict::Keep(reason)
+        VolumeAction::Keep(reason)
     } else if !is_declared && !volume.is_own_anonymous {
-        Verdict::Keep(Reason::Undeclared)
+        VolumeAction::Keep(KeepReason::Undeclared)
     } else if let Some(container) = volume.other_user {
-        Verdict::Keep(Reason::UsedBy(container))
+        VolumeAction::Keep(KeepReason::UsedBy(container))
     } else {
-        Verdict::Delete
+        VolumeAction::Delete
     }
 }
 
-impl Declarations {
+impl VolumeDeclarations {
     /// Returns why these files forbid the deletion of a volume, if they do.
-    pub fn protects(&self, project: &str, volume: VolumeFacts<'_>) -> Option<Reason<'static>> {
+    pub fn protects(&self, project: &str, volume: VolumeFacts<'_>) -> Option<KeepReason<'static>> {
         let mut has_unknown_name = false;
         for (key, declared) in self
             .volumes
@@ -103,13 +107,13 @@ impl Declarations {
             if declared.has_name(project, key, volume.name)
                 || volume.name == format!("{project}_{key}")
             {
-                return Some(Reason::External);
+                return Some(KeepReason::External);
             }
             has_unknown_name |= declared.name == VolumeName::Unknown;
         }
         let may_be_meant =
             self.is_incomplete || (has_unknown_name && !self.owns(project, volume.name));
-        (may_be_meant && !volume.is_own_anonymous).then_some(Reason::MaybeExternal)
+        (may_be_meant && !volume.is_own_anonymous).then_some(KeepReason::MaybeExternal)
     }
 
     fn owns(&self, project: &str, name: &str) -> bool {
@@ -119,7 +123,7 @@ impl Declarations {
     }
 }
 
-impl Declaration {
+impl VolumeDeclaration {
     fn has_name(&self, project: &str, key: &str, name: &str) -> bool {
         match &self.name {
             VolumeName::Fixed(fixed) => name == fixed,
@@ -132,11 +136,11 @@ impl Declaration {
 
 #[cfg(test)]
 mod tests {
-    use super::{Reason::*, Verdict::*, *};
+    use super::{KeepReason::*, VolumeAction::*, *};
 
-    fn file(key: &str, name: VolumeName, is_external: bool) -> Declarations {
-        Declarations {
-            volumes: [(key.to_owned(), Declaration { name, is_external })].into(),
+    fn file(key: &str, name: VolumeName, is_external: bool) -> VolumeDeclarations {
+        VolumeDeclarations {
+            volumes: [(key.to_owned(), VolumeDeclaration { name, is_external })].into(),
             is_incomplete: false,
         }
     }
@@ -148,9 +152,9 @@ mod tests {
         let marked = || file("rows", VolumeName::Derived, true);
         let backup = || file("old", VolumeName::Fixed("shop_rows".into()), true);
         let variable = || file("old", VolumeName::Unknown, true);
-        let broken = || Declarations {
+        let broken = || VolumeDeclarations {
             is_incomplete: true,
-            ..Declarations::default()
+            ..VolumeDeclarations::default()
         };
         let mut own_and_variable = own();
         own_and_variable.volumes.extend(variable().volumes);
@@ -197,13 +201,13 @@ mod tests {
             (anonymous, vec![], Delete),
         ] {
             assert_eq!(
-                judge("shop", volume, &files),
+                decide_volume("shop", volume, &files),
                 expected,
                 "{volume:?} {files:?}"
             );
             files.reverse();
             assert_eq!(
-                judge("shop", volume, &files),
+                decide_volume("shop", volume, &files),
                 expected,
                 "{volume:?} {files:?}"
             );

@@ -14,10 +14,10 @@ use std::{
 use api_types::{DeployProgress, DifferenceKind};
 use deploy_state::{CallCount, Difference, ServiceStatus};
 use problem::{Error, Exit, Problem};
-use sys::text::some_of;
+use sys::text::format_list;
 
 /// Interval between comparisons.
-pub const INTERVAL: Duration = Duration::from_millis(500);
+pub const VERIFY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a service gets to recover. This is also the window in which failed calls are counted.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longest wait for further calls after the first ones have failed.
@@ -26,10 +26,10 @@ pub const EVIDENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// early.
 const ERRORS_MIN: u64 = 3;
 /// Maximum number of further failures that an error names.
-const NAMED_MAX: usize = 3;
+const REPORTED_FAILURES_MAX: usize = 3;
 
 #[derive(Debug, Clone, Copy)]
-pub enum Scope<'a> {
+pub enum VerificationScope<'a> {
     /// Between two steps: no service that has passed may crash. Health and error rates are ignored,
     /// as they may depend on a later step.
     Crashes,
@@ -42,7 +42,7 @@ pub enum Scope<'a> {
     All,
 }
 
-impl Scope<'_> {
+impl VerificationScope<'_> {
     fn covers(self, status: &ServiceStatus) -> bool {
         let is_settled = matches!(
             status.progress,
@@ -69,15 +69,15 @@ impl Scope<'_> {
 
 /// What the call counts indicate about a new version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Evidence {
+pub enum ErrorRateVerdict {
     Acceptable,
     /// The error rate is too high, but there are too few errors to be sure.
     Doubtful,
     Failing,
 }
 
-impl Evidence {
-    pub fn of(calls: CallCount) -> Self {
+impl ErrorRateVerdict {
+    pub fn from_calls(calls: CallCount) -> Self {
         if calls.errors as f64 <= calls.error_limit * calls.total.max(calls.errors) as f64 {
             Self::Acceptable
         } else if calls.errors < ERRORS_MIN {
@@ -89,7 +89,7 @@ impl Evidence {
 }
 
 /// Adds up the calls of several containers.
-pub fn pooled(all: impl IntoIterator<Item = CallCount>) -> CallCount {
+pub fn sum_calls(all: impl IntoIterator<Item = CallCount>) -> CallCount {
     all.into_iter()
         .fold(CallCount::default(), |sum, calls| CallCount {
             total: sum.total + calls.total,
@@ -105,7 +105,7 @@ pub fn describe_calls(CallCount { total, errors, .. }: CallCount) -> String {
 /// The state of one polling loop that waits for services to be stable.
 #[derive(Debug)]
 pub struct Verification<'a> {
-    scope: Scope<'a>,
+    scope: VerificationScope<'a>,
     timeout: Duration,
     /// The restarts that each failed container had when it was first seen.
     restarts: HashMap<String, u64>,
@@ -113,14 +113,14 @@ pub struct Verification<'a> {
 
 /// A reason to keep waiting for a service.
 #[derive(Debug)]
-pub struct Doubt<'a> {
+pub struct WaitReason<'a> {
     pub status: &'a ServiceStatus,
     pub reason: String,
 }
 
 impl<'a> Verification<'a> {
     /// `timeout` is the value of `--timeout`.
-    pub fn new(scope: Scope<'a>, timeout: Option<Duration>) -> Self {
+    pub fn new(scope: VerificationScope<'a>, timeout: Option<Duration>) -> Self {
         Self {
             scope,
             timeout: timeout.unwrap_or(RECOVERY_TIMEOUT),
@@ -130,33 +130,33 @@ impl<'a> Verification<'a> {
 
     /// Returns `None` if the deploy may continue, a reason to keep waiting, or an error if a
     /// service has failed.
-    pub fn judge<'s>(
+    pub fn evaluate<'s>(
         &mut self,
         statuses: &'s [ServiceStatus],
         waited: Duration,
-    ) -> Result<Option<Doubt<'s>>, Error> {
+    ) -> Result<Option<WaitReason<'s>>, Error> {
         let covered = Vec::from_iter(statuses.iter().filter(|status| self.scope.covers(status)));
         let mut doubt = None;
         for &status in &covered {
             let (reason, is_final) = if let Some(difference) = &status.difference {
                 (
                     difference.text.clone(),
-                    self.is_lasting(status, difference) || waited >= self.timeout,
+                    self.is_permanent(status, difference) || waited >= self.timeout,
                 )
             } else {
                 let same = covered
                     .iter()
                     .filter(|other| other.service == status.service);
-                let calls = pooled(same.filter_map(|other| other.calls));
+                let calls = sum_calls(same.filter_map(|other| other.calls));
                 // The errors of an earlier step may be those of a dependency that a later step has replaced.
                 let is_own_fault =
-                    matches!(self.scope, Scope::Peers(_)) || waited >= RECOVERY_TIMEOUT;
-                match Evidence::of(calls) {
-                    Evidence::Failing => (describe_calls(calls), is_own_fault),
-                    Evidence::Doubtful if waited < EVIDENCE_TIMEOUT => {
+                    matches!(self.scope, VerificationScope::Peers(_)) || waited >= RECOVERY_TIMEOUT;
+                match ErrorRateVerdict::from_calls(calls) {
+                    ErrorRateVerdict::Failing => (describe_calls(calls), is_own_fault),
+                    ErrorRateVerdict::Doubtful if waited < EVIDENCE_TIMEOUT => {
                         (describe_calls(calls), false)
                     }
-                    Evidence::Doubtful | Evidence::Acceptable => continue,
+                    ErrorRateVerdict::Doubtful | ErrorRateVerdict::Acceptable => continue,
                 }
             };
             if is_final {
@@ -169,12 +169,12 @@ impl<'a> Verification<'a> {
                     problem.about(subject(status)).because(reason),
                 ));
             }
-            doubt.get_or_insert(Doubt { status, reason });
+            doubt.get_or_insert(WaitReason { status, reason });
         }
         Ok(doubt)
     }
 
-    fn is_lasting(&mut self, status: &ServiceStatus, difference: &Difference) -> bool {
+    fn is_permanent(&mut self, status: &ServiceStatus, difference: &Difference) -> bool {
         match (&difference.kind, &difference.container) {
             (DifferenceKind::Stopped | DifferenceKind::Outdated, _) => true,
             // Any other container may be waiting for a dependency, and gets the whole timeout.
@@ -217,7 +217,9 @@ impl<'a> FailedContainer<'a> {
 /// Returns a warning, with the container, for each deployed service that has started exiting with
 /// code 0.
 pub fn warnings(statuses: &[ServiceStatus]) -> Vec<(Problem, FailedContainer<'_>)> {
-    let covered = statuses.iter().filter(|status| Scope::All.covers(status));
+    let covered = statuses
+        .iter()
+        .filter(|status| VerificationScope::All.covers(status));
     covered
         .filter_map(|status| {
             let warning = status.warning.as_ref()?;
@@ -239,14 +241,17 @@ pub fn add_other_failures<'a>(
     let mut failed = Vec::new();
     let mut failed_before = BTreeSet::new();
     let mut sentences = Vec::new();
-    for status in statuses.iter().filter(|status| Scope::All.covers(status)) {
+    for status in statuses
+        .iter()
+        .filter(|status| VerificationScope::All.covers(status))
+    {
         let Some(difference) = &status.difference else {
             continue;
         };
         if status.baseline.was_failing() {
             failed_before.insert(&status.service);
         }
-        if failed.len() < NAMED_MAX
+        if failed.len() < REPORTED_FAILURES_MAX
             && let Some(container) = FailedContainer::of(status, difference)
             && error.problem.subject != container.id
         {
@@ -266,7 +271,7 @@ pub fn add_other_failures<'a>(
         } else {
             "were"
         };
-        let services = some_of(failed_before);
+        let services = format_list(failed_before);
         sentences.push(format!(
             "{services} {verb} already failing before this deploy"
         ));
@@ -314,7 +319,7 @@ mod tests {
         statuses: &[ServiceStatus],
         seconds: u64,
     ) -> &'static str {
-        match verification.judge(statuses, Duration::from_secs(seconds)) {
+        match verification.evaluate(statuses, Duration::from_secs(seconds)) {
             Ok(None) => "pass",
             Ok(Some(_)) => "wait",
             Err(_) => "fail",
@@ -323,7 +328,7 @@ mod tests {
 
     #[test]
     fn one_crash_is_watched_and_a_second_one_fails() {
-        let verification = &mut Verification::new(Scope::Crashes, None);
+        let verification = &mut Verification::new(VerificationScope::Crashes, None);
         let restarting = |count| [passed(Some(DifferenceKind::Restarting), count, 0)];
         assert_eq!(verdict(verification, &restarting(4), 0), "wait");
         assert_eq!(verdict(verification, &[passed(None, 0, 0)], 5), "pass");
@@ -340,7 +345,7 @@ mod tests {
     #[test]
     fn new_or_unchanged_container_may_crash_until_the_timeout() {
         for baseline in [Behaviour::Absent, Behaviour::Steady] {
-            let verification = &mut Verification::new(Scope::All, None);
+            let verification = &mut Verification::new(VerificationScope::All, None);
             for (seconds, expected) in [(0, "wait"), (59, "wait"), (60, "fail")] {
                 let statuses = crashing(baseline.clone(), seconds);
                 assert_eq!(verdict(verification, &statuses, seconds), expected);
@@ -352,10 +357,10 @@ mod tests {
     fn service_that_was_failing_holds_up_only_itself_and_the_success() {
         let statuses = crashing(Behaviour::Failing, 9);
         for (scope, expected) in [
-            (Scope::Crashes, "pass"),
-            (Scope::Placed, "pass"),
-            (Scope::Peers(&["web"]), "fail"),
-            (Scope::All, "fail"),
+            (VerificationScope::Crashes, "pass"),
+            (VerificationScope::Placed, "pass"),
+            (VerificationScope::Peers(&["web"]), "fail"),
+            (VerificationScope::All, "fail"),
         ] {
             let verification = &mut Verification::new(scope, None);
             assert_eq!(verdict(verification, &statuses, 60), expected, "{scope:?}");
@@ -373,15 +378,25 @@ mod tests {
         let unhealthy = vec![passed(Some(DifferenceKind::Unhealthy), 0, 0)];
         let errors = |counts: [u64; 2]| Vec::from(counts.map(|count| passed(None, 0, count)));
         for (scope, statuses, seconds, expected) in [
-            (Scope::Crashes, unhealthy.clone(), 60, "pass"),
-            (Scope::All, unhealthy.clone(), 59, "wait"),
-            (Scope::All, unhealthy, 60, "fail"),
-            (Scope::Peers(&["web"]), errors([2, 1]), 0, "fail"),
-            (Scope::Peers(&["api"]), errors([2, 1]), 0, "pass"),
-            (Scope::All, errors([2, 1]), 59, "wait"),
-            (Scope::All, errors([2, 1]), 60, "fail"),
-            (Scope::All, errors([1, 1]), 29, "wait"),
-            (Scope::All, errors([1, 1]), 30, "pass"),
+            (VerificationScope::Crashes, unhealthy.clone(), 60, "pass"),
+            (VerificationScope::All, unhealthy.clone(), 59, "wait"),
+            (VerificationScope::All, unhealthy, 60, "fail"),
+            (
+                VerificationScope::Peers(&["web"]),
+                errors([2, 1]),
+                0,
+                "fail",
+            ),
+            (
+                VerificationScope::Peers(&["api"]),
+                errors([2, 1]),
+                0,
+                "pass",
+            ),
+            (VerificationScope::All, errors([2, 1]), 59, "wait"),
+            (VerificationScope::All, errors([2, 1]), 60, "fail"),
+            (VerificationScope::All, errors([1, 1]), 29, "wait"),
+            (VerificationScope::All, errors([1, 1]), 30, "pass"),
         ] {
             assert_eq!(
                 verdict(&mut Verification::new(scope, None), &statuses, seconds),

@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use sys::task::until;
+use sys::task::sleep_until_some;
 use tokio::{io::AsyncWriteExt as _, net::UnixListener, sync::watch, time::Instant};
 
 /// Name of the abstract Unix socket for checks, in the container's network namespace.
@@ -24,9 +24,9 @@ const SOCKET_NAME: &str = "sidecar-stand-in";
 /// Number of failed checks that make the container unhealthy. A check that Docker cannot start
 /// counts too.
 pub(crate) const CHECK_RETRIES: u32 = 3;
-/// Delay before the state is first repeated. `PAUSE` applies to later repeats.
-const FIRST_PAUSE: Duration = Duration::from_secs(20);
-const PAUSE: Duration = Duration::from_secs(300);
+/// Delay before the state is first repeated. `REPEAT_INTERVAL` applies to later repeats.
+const FIRST_REPEAT_DELAY: Duration = Duration::from_secs(20);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 /// A check that arrives this long after the last reply is late. Docker gives up starting a check
 /// after 30 s.
 const LATE_AFTER: Duration = Duration::from_secs(20);
@@ -45,37 +45,37 @@ pub(super) fn check() -> io::Result<()> {
 }
 
 /// Replies to health checks forever.
-pub(super) async fn answer(is_routed_rx: watch::Receiver<bool>) -> io::Result<()> {
-    answer_at(
+pub(super) async fn serve_checks(is_routed_rx: watch::Receiver<bool>) -> io::Result<()> {
+    serve_checks_on(
         UnixListener::bind(format!("\0{SOCKET_NAME}"))?,
         is_routed_rx,
     )
     .await
 }
 
-async fn answer_at(
+async fn serve_checks_on(
     listener: UnixListener,
     mut is_routed_rx: watch::Receiver<bool>,
 ) -> io::Result<()> {
-    let (mut checks, mut schedule) = (Vec::new(), Schedule::default());
+    let (mut checks, mut schedule) = (Vec::new(), ReplySchedule::default());
     loop {
-        schedule.follow(*is_routed_rx.borrow_and_update());
+        schedule.set_routed(*is_routed_rx.borrow_and_update());
         let due = schedule.due(Instant::now()).filter(|_| !checks.is_empty());
         tokio::select! {
             Ok(()) = is_routed_rx.changed() => {}
             accepted = listener.accept() => {
-                schedule.note_check(checks.len(), Instant::now());
+                schedule.record_check(checks.len(), Instant::now());
                 if checks.len() == CHECKS_MAX {
                     checks.remove(0);
                 }
                 checks.push(accepted?.0);
             }
-            () = until(due) => {
+            () = sleep_until_some(due) => {
                 // Reply to all waiting checks, since Docker may still be waiting for any of them.
                 for mut check in checks.drain(..) {
                     let _ = check.write_all(&[u8::from(schedule.is_routed == Some(true))]).await;
                 }
-                schedule.note_answer(Instant::now());
+                schedule.record_reply(Instant::now());
             }
         }
     }
@@ -83,7 +83,7 @@ async fn answer_at(
 
 /// Decides when to reply to health checks. Does no I/O.
 #[derive(Default)]
-struct Schedule {
+struct ReplySchedule {
     /// `None` until the service is routed for the first time.
     is_routed: Option<bool>,
     /// Number of replies since the last state change or irregular check, and the time of the
@@ -91,8 +91,8 @@ struct Schedule {
     answers: Option<(u32, Instant)>,
 }
 
-impl Schedule {
-    fn follow(&mut self, is_routed: bool) {
+impl ReplySchedule {
+    fn set_routed(&mut self, is_routed: bool) {
         if is_routed != self.is_routed.unwrap_or(false) {
             self.is_routed = Some(is_routed);
             self.answers = None;
@@ -101,12 +101,12 @@ impl Schedule {
 
     /// Resets the reply count if a check is irregular: it is late, or others are still
     /// `unanswered`.
-    fn note_check(&mut self, unanswered: usize, now: Instant) {
+    fn record_check(&mut self, unanswered: usize, now: Instant) {
         self.answers
             .take_if(|(_, at)| unanswered > 0 || now - *at >= LATE_AFTER);
     }
 
-    fn note_answer(&mut self, now: Instant) {
+    fn record_reply(&mut self, now: Instant) {
         let count = self.answers.map_or(0, |(count, _)| count);
         self.answers = Some((count.saturating_add(1), now));
     }
@@ -114,8 +114,8 @@ impl Schedule {
     fn due(&self, now: Instant) -> Option<Instant> {
         let needed = if self.is_routed? { 1 } else { CHECK_RETRIES };
         Some(match self.answers {
-            Some((count, at)) if count == needed => at + FIRST_PAUSE,
-            Some((count, at)) if count > needed => at + PAUSE,
+            Some((count, at)) if count == needed => at + FIRST_REPEAT_DELAY,
+            Some((count, at)) if count > needed => at + REPEAT_INTERVAL,
             _ => now,
         })
     }
@@ -129,27 +129,27 @@ mod tests {
 
     #[test]
     fn change_is_told_at_once_and_repeated_without_end() {
-        let (mut schedule, now) = (Schedule::default(), Instant::now());
-        schedule.follow(false);
+        let (mut schedule, now) = (ReplySchedule::default(), Instant::now());
+        schedule.set_routed(false);
         assert_eq!(schedule.due(now), None);
         for (is_routed, seconds) in [(true, [0, 20, 300, 300]), (false, [0, 0, 0, 20])] {
             for pause in seconds.map(Duration::from_secs) {
-                schedule.follow(is_routed);
-                schedule.note_check(0, now);
+                schedule.set_routed(is_routed);
+                schedule.record_check(0, now);
                 assert_eq!(schedule.due(now), Some(now + pause));
-                schedule.note_answer(now);
+                schedule.record_reply(now);
             }
         }
     }
 
     #[test]
     fn late_check_is_answered_at_once() {
-        let (mut schedule, start) = (Schedule::default(), Instant::now());
-        schedule.follow(true);
-        schedule.note_answer(start);
-        schedule.note_answer(start);
+        let (mut schedule, start) = (ReplySchedule::default(), Instant::now());
+        schedule.set_routed(true);
+        schedule.record_reply(start);
+        schedule.record_reply(start);
         let now = start + LATE_AFTER;
-        schedule.note_check(0, now);
+        schedule.record_check(0, now);
         assert_eq!(schedule.due(now), Some(now));
     }
 
@@ -158,7 +158,10 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("checks");
         let (_is_routed_tx, is_routed_rx) = watch::channel(true);
-        tokio::spawn(answer_at(UnixListener::bind(&path).unwrap(), is_routed_rx));
+        tokio::spawn(serve_checks_on(
+            UnixListener::bind(&path).unwrap(),
+            is_routed_rx,
+        ));
         let connect = async || tokio::net::UnixStream::connect(&path).await.unwrap();
         assert_eq!(connect().await.read_u8().await.unwrap(), 1);
         for mut check in [connect().await, connect().await] {

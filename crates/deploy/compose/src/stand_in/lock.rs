@@ -4,7 +4,7 @@
 
 use std::{io, path::Path, time::Duration};
 
-use net::linux::job_lock::{Question, Reply, Request};
+use net::linux::job_lock::{AgentQuery, LockRequest, Reply};
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::{Instant, sleep, timeout},
@@ -12,22 +12,22 @@ use tokio::{
 
 use super::{PROXY_DIRECTORY, print};
 
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long agents may be unreachable, as during a restart. Waiting for another host's job has no
 /// timeout.
-const PATIENCE: Duration = Duration::from_secs(60);
+const AGENT_OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the agent's reply, for which it queries several hosts.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn wait(job: &str, dependencies: &[String]) -> io::Result<()> {
-    let request = Request {
+    let request = LockRequest {
         job: job.to_owned(),
         dependencies: dependencies.to_vec(),
     };
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     tokio::select! {
-        outcome = repeat(&request) => return outcome,
+        outcome = retry_until_granted(&request) => return outcome,
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
@@ -36,22 +36,22 @@ pub(super) async fn wait(job: &str, dependencies: &[String]) -> io::Result<()> {
     )))
 }
 
-async fn repeat(request: &Request) -> io::Result<()> {
-    let (mut last_line, mut patience_end) = (String::new(), Instant::now() + PATIENCE);
+async fn retry_until_granted(request: &LockRequest) -> io::Result<()> {
+    let (mut last_line, mut patience_end) = (String::new(), Instant::now() + AGENT_OUTAGE_TIMEOUT);
     loop {
-        let line = match ask(request).await {
+        let line = match request_lock(request).await {
             Reply::Granted(line) => {
                 print(&format!("sidecar: {line}"));
                 return Ok(());
             }
             Reply::Held(line) => {
-                patience_end = Instant::now() + PATIENCE;
+                patience_end = Instant::now() + AGENT_OUTAGE_TIMEOUT;
                 line
             }
             Reply::Failed(line) if Instant::now() < patience_end => line,
             Reply::Failed(line) => {
                 return Err(io::Error::other(format!(
-                    "giving up after {PATIENCE:?}, so the job does not run: {line}"
+                    "giving up after {AGENT_OUTAGE_TIMEOUT:?}, so the job does not run: {line}"
                 )));
             }
         };
@@ -59,12 +59,12 @@ async fn repeat(request: &Request) -> io::Result<()> {
             print(&format!("sidecar: {line}"));
             last_line = line;
         }
-        sleep(RETRY_PAUSE).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
-async fn ask(request: &Request) -> Reply {
-    let question = Question::Lock(request.clone());
+async fn request_lock(request: &LockRequest) -> Reply {
+    let question = AgentQuery::Lock(request.clone());
     let reply = timeout(REPLY_TIMEOUT, question.send(Path::new(PROXY_DIRECTORY))).await;
     let reply = reply.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     reply.unwrap_or_else(|error| {

@@ -61,7 +61,7 @@ pub fn run(words: impl Iterator<Item = OsString>) -> Option<ExitCode> {
     let words = Vec::from_iter(words.map(|word| word.to_string_lossy().into_owned()));
     let outcome = match words.as_slice() {
         [command] if command == CHECK_COMMAND => health::check(),
-        [command] if command == PLACEHOLDER_COMMAND => hold_place(),
+        [command] if command == PLACEHOLDER_COMMAND => run_placeholder(),
         [command, words @ ..] if command == FORWARDER_COMMAND => block_on(forwarder::run(words)),
         [command, service, words @ ..] if command == COMMAND => block_on(serve(service, words)),
         [command, job, dependencies @ ..] if command == LOCK_COMMAND => {
@@ -87,7 +87,7 @@ pub fn run(words: impl Iterator<Item = OsString>) -> Option<ExitCode> {
 }
 
 /// Prints the container's hostname, and waits until stdin is closed.
-fn hold_place() -> io::Result<()> {
+fn run_placeholder() -> io::Result<()> {
     writeln!(
         io::stdout(),
         "{}",
@@ -139,13 +139,13 @@ async fn serve(service: &str, words: &[String]) -> io::Result<()> {
     };
     let stopped = async {
         tokio::select! {
-            _ = terminate.recv() => stop::outlast_callers(service).await,
+            _ = terminate.recv() => stop::wait_for_callers(service).await,
             _ = interrupt.recv() => {}
         }
     };
     tokio::select! {
-        error = stand_in.follow_proxies() => return Err(error),
-        outcome = health::answer(is_routed_rx) => outcome?,
+        error = stand_in.serve_proxies() => return Err(error),
+        outcome = health::serve_checks(is_routed_rx) => outcome?,
         () = stopped => {}
     }
     if let Some(channel) = &stand_in.channel {
@@ -175,7 +175,7 @@ struct StandIn<'a> {
 impl StandIn<'_> {
     /// Connects to the proxy, and reconnects after each disconnect. Returns only if no proxy can
     /// ever connect again.
-    async fn follow_proxies(&mut self) -> io::Error {
+    async fn serve_proxies(&mut self) -> io::Error {
         let mut pauses = Backoff::new(RETRY_MIN, RETRY_MAX);
         self.log("waiting for a healthy instance");
         if StandInChannel::connect(Path::new(PROXY_DIRECTORY)).is_err() {
@@ -183,7 +183,7 @@ impl StandIn<'_> {
             self.sockets.restore();
         }
         loop {
-            if let Err(error) = self.follow_proxy(&mut pauses).await {
+            if let Err(error) = self.serve_proxy(&mut pauses).await {
                 self.log(&match self.waited < PROXY_TIMEOUT {
                     true => format!("waiting for the sidecar proxy on this host: {error}"),
                     false => {
@@ -196,7 +196,7 @@ impl StandIn<'_> {
             }
             // Remove the socket filters: the next proxy may be version 0.4.0, which does not know
             // about them.
-            self.sockets.answer_connects();
+            self.sockets.remove_connect_filters();
             if std::fs::metadata(PROXY_DIRECTORY).is_ok_and(|directory| directory.nlink() == 0) {
                 // Exit, so that Docker restarts the container and mounts the new directory.
                 return io::Error::other("the agent's state directory was removed");
@@ -204,7 +204,7 @@ impl StandIn<'_> {
             if self.waited >= PROXY_TIMEOUT {
                 self.refuse_clients();
             }
-            let pause = pauses.next_pause();
+            let pause = pauses.next_delay();
             sleep(pause).await;
             self.waited += pause;
         }
@@ -218,7 +218,7 @@ impl StandIn<'_> {
     }
 
     /// Serves one proxy until it hangs up.
-    async fn follow_proxy(&mut self, pauses: &mut Backoff) -> io::Result<()> {
+    async fn serve_proxy(&mut self, pauses: &mut Backoff) -> io::Result<()> {
         let channel = StandInChannel::connect(Path::new(PROXY_DIRECTORY))?;
         let hello = Message::Hello {
             version: VERSION,

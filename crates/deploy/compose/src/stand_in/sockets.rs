@@ -7,7 +7,7 @@ use std::{
 };
 
 use catalog::Protocol;
-use net::linux::stand_in::{PORTS_MAX, answer_connects, parse_port, port_text};
+use net::linux::stand_in::{PORTS_MAX, accept_syns, format_port, parse_port};
 use routes::PortKey;
 use socket2::{Domain, Socket, Type};
 
@@ -41,7 +41,7 @@ impl Sockets {
 
     /// Stores the open ports for [`Self::restore`].
     pub(super) fn store(&self) {
-        let lines = Vec::from_iter(self.ports().into_iter().map(port_text));
+        let lines = Vec::from_iter(self.ports().into_iter().map(format_port));
         // Ignore a full disk: the proxy requests the ports again after a restart.
         let _ = std::fs::write(PORTS_FILE, lines.join("\n"));
     }
@@ -57,9 +57,9 @@ impl Sockets {
     }
 
     /// Removes the socket filters that a proxy attached to delay new connections.
-    pub(super) fn answer_connects(&self) {
+    pub(super) fn remove_connect_filters(&self) {
         for (_, socket) in &self.0 {
-            answer_connects(socket.as_fd());
+            accept_syns(socket.as_fd());
         }
     }
 
@@ -84,7 +84,7 @@ impl Sockets {
             let socket = bind(port, Ipv6Addr::UNSPECIFIED.into())
                 .or_else(|_| bind(port, Ipv4Addr::UNSPECIFIED.into()));
             let socket = socket.map_err(|error| {
-                io::Error::other(format!("cannot open {}: {error}", port_text(port)))
+                io::Error::other(format!("cannot open {}: {error}", format_port(port)))
             })?;
             self.0.push((port, socket));
         }

@@ -6,21 +6,21 @@
 
 use std::{path::Path, time::Duration};
 
-use net::linux::job_lock::{Question, Reply};
+use net::linux::job_lock::{AgentQuery, Reply};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::PROXY_DIRECTORY;
 
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for the agent's reply, for which it may query Docker.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Waits until the agent lets the stand-in exit. Returns at once on a guest, without an agent, or
 /// with a 0.5.0 agent. Docker's SIGKILL is the only time limit.
-pub(super) async fn outlast_callers(service: &str) {
+pub(super) async fn wait_for_callers(service: &str) {
     let signalled = Instant::now();
     loop {
-        let question = Question::End {
+        let question = AgentQuery::MayExit {
             service: service.to_owned(),
             waited: signalled.elapsed(),
         };
@@ -28,6 +28,6 @@ pub(super) async fn outlast_callers(service: &str) {
         if !matches!(reply, Ok(Ok(Reply::Held(_)))) {
             return;
         }
-        sleep(RETRY_PAUSE).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }

@@ -3,13 +3,13 @@
 use std::slice;
 
 use catalog::Timestamp;
-use discovery::docker::{choice::DataService, inventory::Inventory};
+use discovery::docker::{inventory::Inventory, placement::DataService};
 
 use super::*;
 use crate::{
     data::{
-        doubts::doubts,
-        local::{record_mounts, relocates},
+        data_warnings::find_warnings,
+        local::{changes_data_source, record_mounts},
     },
     options::Stage,
     project::MountRecord,
@@ -27,7 +27,7 @@ fn place(source: &str) -> MountSource {
 
 /// A project whose database has these mounts, as `SOURCE:PATH`, on a host whose mount sources have
 /// the contents in `places`.
-pub(super) fn shop(mounts: &str, places: &[(&str, Files)]) -> Project {
+pub(super) fn shop(mounts: &str, places: &[(&str, FileState)]) -> Project {
     let mounts = mounts.split_whitespace().map(|mount| {
         let (source, target) = mount.split_once(':').unwrap();
         json!({ "type": if source.starts_with('/') { "bind" } else { "volume" }, "source": source, "target": target })
@@ -36,9 +36,9 @@ pub(super) fn shop(mounts: &str, places: &[(&str, Files)]) -> Project {
     for &(source, files) in places {
         project.scan.contents.push((
             place(source),
-            Contents {
+            MountContents {
                 files,
-                ..Contents::default()
+                ..MountContents::default()
             },
         ));
     }
@@ -103,21 +103,28 @@ fn move_needs_the_data_of_every_mount() {
         services: vec![stopped],
         volumes: Vec::new(),
     });
-    let (scripts, copy) = (("/srv/init", Files::Unwritten), ("one", Files::Data));
+    let (scripts, copy) = (
+        ("/srv/init", FileState::Unwritten),
+        ("one", FileState::Data),
+    );
     for (mounts, places, expected) in [
         ("/srv/init:/init one:/data", &[scripts][..], true),
         (
             "/srv/init:/init one:/data",
-            &[scripts, ("one", Files::None)],
+            &[scripts, ("one", FileState::None)],
             true,
         ),
         ("/srv/init:/init one:/data", &[scripts, copy], false),
         ("/srv/init:/init", &[scripts], true),
         ("one:/wal two:/data", &[copy], true),
-        ("one:/data two:/dumps", &[copy, ("two", Files::None)], false),
+        (
+            "one:/data two:/dumps",
+            &[copy, ("two", FileState::None)],
+            false,
+        ),
         (
             "one:/data /srv/dumps:/dumps",
-            &[copy, ("/srv/dumps", Files::None)],
+            &[copy, ("/srv/dumps", FileState::None)],
             false,
         ),
         ("one:/data two:/var/run/postgresql", &[copy], false),
@@ -133,20 +140,20 @@ fn move_needs_the_data_of_every_mount() {
 
 #[test]
 fn release_keeps_each_place_with_data_at_its_path() {
-    let checkout = ("/srv/2", Files::Unwritten);
+    let checkout = ("/srv/2", FileState::Unwritten);
     for (old, mounts, expected) in [
-        (("one", Files::Data), "one:/data/", false),
-        (("one", Files::Data), "one:/other", false),
-        (("one", Files::Data), "one:/other two:/data", true),
-        (("one", Files::Data), "two:/data", true),
-        (("one", Files::None), "two:/data", false),
-        (("", Files::Data), "", false),
-        (("", Files::Data), "two:/data", true),
-        (("/srv/1", Files::Data), "/srv/2:/data", true),
-        (("/srv/1", Files::Unwritten), "/srv/2:/data", false),
-        (("/srv/1", Files::Unwritten), "/srv/3:/data", true),
-        (("/srv/1", Files::Unwritten), "", false),
-        (("/srv/data", Files::Data), "/srv:/", false),
+        (("one", FileState::Data), "one:/data/", false),
+        (("one", FileState::Data), "one:/other", false),
+        (("one", FileState::Data), "one:/other two:/data", true),
+        (("one", FileState::Data), "two:/data", true),
+        (("one", FileState::None), "two:/data", false),
+        (("", FileState::Data), "", false),
+        (("", FileState::Data), "two:/data", true),
+        (("/srv/1", FileState::Data), "/srv/2:/data", true),
+        (("/srv/1", FileState::Unwritten), "/srv/2:/data", false),
+        (("/srv/1", FileState::Unwritten), "/srv/3:/data", true),
+        (("/srv/1", FileState::Unwritten), "", false),
+        (("/srv/data", FileState::Data), "/srv:/", false),
     ] {
         assert_eq!(
             is_refused(
@@ -162,14 +169,14 @@ fn release_keeps_each_place_with_data_at_its_path() {
 
 #[test]
 fn logs_are_left_behind_with_a_warning() {
-    let mut project = shop("/srv/2/logs:/data", &[("/srv/1/logs", Files::Data)]);
+    let mut project = shop("/srv/2/logs:/data", &[("/srv/1/logs", FileState::Data)]);
     let (cluster, containers) = (cluster(&[]), [running("/srv/1/logs")]);
     assert!(is_refused(&project, &cluster, &containers));
     project.scan.log_directories.push(place("/srv/1/logs"));
     assert!(!is_refused(&project, &cluster, &containers));
     let plan = Plan::new(&project, names("db"), None, &cluster, &containers);
     assert_eq!(
-        doubts(&plan,)[0].problem.what,
+        find_warnings(&plan,)[0].problem.what,
         "db leaves its logs behind in /srv/1/logs"
     );
 }
@@ -183,7 +190,7 @@ fn changed_link_with_an_unknown_old_target_is_accepted_only_for_logs() {
         let (cluster, containers) = (cluster(&[]), [running(&target)]);
         assert_eq!(is_refused(&project, &cluster, &containers), is_data);
         let plan = Plan::new(&project, names("db"), None, &cluster, &containers);
-        assert_eq!(doubts(&plan,).is_empty(), is_data);
+        assert_eq!(find_warnings(&plan,).is_empty(), is_data);
     }
 }
 
@@ -197,7 +204,10 @@ fn anonymous_scratch_volume_needs_no_home() {
 fn copy_counts_if_it_is_from_after_the_stop_and_still_does_in_a_repeated_call() {
     let at = |seconds| Some(Timestamp::EPOCH.plus(std::time::Duration::from_secs(seconds)));
     let (mut project, cluster) = (
-        shop("two:/data", &[("one", Files::Data), ("two", Files::Data)]),
+        shop(
+            "two:/data",
+            &[("one", FileState::Data), ("two", FileState::Data)],
+        ),
         cluster(&[]),
     );
     let stopped = [LocalContainer {
@@ -206,13 +216,16 @@ fn copy_counts_if_it_is_from_after_the_stop_and_still_does_in_a_repeated_call() 
         ..running("one")
     }];
     project.scan.at = at(40);
-    project.scan.contents[1].1.made = at(10);
+    project.scan.contents[1].1.filled_at = at(10);
     assert!(is_refused(&project, &cluster, &stopped));
-    project.scan.contents[1].1.made = at(30);
+    project.scan.contents[1].1.filled_at = at(30);
     let mut previous = None;
     for _ in 0..2 {
         let mut plan = Plan::new(&project, names("db"), previous.as_ref(), &cluster, &stopped);
-        assert!(preflight::failed_checks(&plan, &stopped).is_empty() && relocates(&plan, "db"));
+        assert!(
+            preflight::failed_checks(&plan, &stopped).is_empty()
+                && changes_data_source(&plan, "db")
+        );
         record_mounts(&mut plan);
         previous = Some(plan.placement);
     }
@@ -225,7 +238,7 @@ fn variable_with_the_path_of_the_data_has_to_stay() {
         ..running("one")
     }];
     for (path, expected) in [("/data/", false), ("/data/pgdata", true)] {
-        let mut project = shop("one:/data", &[("one", Files::Data)]);
+        let mut project = shop("one:/data", &[("one", FileState::Data)]);
         project
             .services
             .get_mut("db")
@@ -239,17 +252,22 @@ fn variable_with_the_path_of_the_data_has_to_stay() {
 #[test]
 fn empty_volume_of_a_running_redis_is_not_left_behind() {
     let (cluster, containers) = (cluster(&[]), [running("")]);
-    let mut project = shop("two:/data", &[("", Files::None)]);
+    let mut project = shop("two:/data", &[("", FileState::None)]);
     assert!(!is_refused(&project, &cluster, &containers));
     let plan = Plan::new(&project, names("db"), None, &cluster, &containers);
-    assert!(doubts(&plan)[0].problem.what.contains("saves on exit"));
+    assert!(
+        find_warnings(&plan)[0]
+            .problem
+            .what
+            .contains("saves on exit")
+    );
     project.services.get_mut("db").unwrap().image = Some("valkey/valkey:8".into());
     assert!(is_refused(&project, &cluster, &containers));
 }
 
 #[test]
 fn another_program_at_a_generic_path_is_not_a_renamed_service() {
-    let mut project = shop("two:/data", &[("one", Files::Data)]);
+    let mut project = shop("two:/data", &[("one", FileState::Data)]);
     project.services.get_mut("db").unwrap().image = Some("redis:8".into());
     let mut orphan = running("one");
     orphan.service = "removed".into();
@@ -282,7 +300,7 @@ fn inactive_profile_does_not_own_the_directory_of_an_active_service() {
         project
             .scan
             .contents
-            .push((place(directory), Files::Data.into()));
+            .push((place(directory), FileState::Data.into()));
         assert_eq!(is_refused(&project, &cluster(&[]), &[]), expected);
     }
 }

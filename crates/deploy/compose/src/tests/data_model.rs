@@ -8,7 +8,7 @@ mod world;
 
 use std::collections::HashSet;
 
-use self::world::{HOSTS, Storage, UpFlag, World};
+use self::world::{ClusterModel, HOSTS, Storage, UpFlag};
 use super::*;
 
 #[derive(Debug, Clone, Copy)]
@@ -31,7 +31,7 @@ enum Step {
 }
 
 #[derive(Debug, Default)]
-struct Tally {
+struct ExplorationTally {
     accepted: usize,
     refused: usize,
     faults: Vec<String>,
@@ -56,15 +56,15 @@ fn steps() -> Vec<Step> {
 
 /// Runs a command without `--force`. An error means a bug in the data rule.
 fn command(
-    world: &mut World,
+    world: &mut ClusterModel,
     host: usize,
     names_database: bool,
-    tally: &mut Tally,
+    tally: &mut ExplorationTally,
 ) -> Result<(), String> {
     let before = world.clone();
     let Err(code) = world.compose(host, names_database, false) else {
         tally.accepted += 1;
-        return world.keeps_the_data_of(&before);
+        return world.check_data_kept(&before);
     };
     tally.refused += 1;
     if !world.has_had_data() {
@@ -75,7 +75,12 @@ fn command(
 }
 
 /// Runs `sidecar up`. Even a run that fails halfway must keep the data.
-fn up(world: &mut World, host: usize, flag: UpFlag, tally: &mut Tally) -> Result<(), String> {
+fn up(
+    world: &mut ClusterModel,
+    host: usize,
+    flag: UpFlag,
+    tally: &mut ExplorationTally,
+) -> Result<(), String> {
     let before = world.clone();
     if world.up(host, flag) {
         tally.accepted += 1;
@@ -84,21 +89,23 @@ fn up(world: &mut World, host: usize, flag: UpFlag, tally: &mut Tally) -> Result
     } else {
         return Err("refused without any data".to_owned());
     }
-    world.keeps_the_data_of(&before)
+    world.check_data_kept(&before)
 }
 
 /// Applies the fixes that the errors suggest, until the command passes.
-fn remedy(mut world: World, host: usize, mut names_database: bool) -> Result<(), String> {
+fn remedy(mut world: ClusterModel, host: usize, mut names_database: bool) -> Result<(), String> {
     let mut forces = false;
     for _ in 0..5 {
         let before = world.clone();
         match world.compose(host, names_database, forces) {
             // With two diverged databases, the user has to give up one.
             Ok(()) if before.is_split() => return Ok(()),
-            Ok(()) => return world.keeps_the_data_of(&before),
-            Err(Code::SecondWriter) => world.remove_orphans(host),
-            Err(Code::AbandonedData) => names_database = true,
-            Err(Code::OutdatedCopy) if world.has_chosen_database(host) => world.take_home(host),
+            Ok(()) => return world.check_data_kept(&before),
+            Err(CheckCode::SecondWriter) => world.remove_orphans(host),
+            Err(CheckCode::AbandonedData) => names_database = true,
+            Err(CheckCode::OutdatedCopy) if world.has_chosen_database(host) => {
+                world.take_home(host);
+            }
             Err(_) => {
                 // `--force` is needed only for a place that has been in use, or if the data is
                 // lost.
@@ -113,8 +120,8 @@ fn remedy(mut world: World, host: usize, mut names_database: bool) -> Result<(),
 
 fn explore(storage: Storage) {
     let (steps_max, outcomes_min) = sys::test_effort::sample_or_full((4, 100), (5, 1000));
-    let (mut tally, mut seen) = (Tally::default(), HashSet::new());
-    let mut level = vec![(World::new(storage), Vec::new())];
+    let (mut tally, mut seen) = (ExplorationTally::default(), HashSet::new());
+    let mut level = vec![(ClusterModel::new(storage), Vec::new())];
     for _ in 0..steps_max {
         for (start, path) in std::mem::take(&mut level) {
             for step in steps() {
@@ -143,7 +150,7 @@ fn explore(storage: Storage) {
             }
         }
     }
-    let Tally {
+    let ExplorationTally {
         accepted,
         refused,
         faults,

@@ -4,7 +4,7 @@ use docker::{ContainerState, Exec};
 
 use super::*;
 use crate::{
-    deploy::{Changes, Release, Replacement, Step, Strategy, changes::SharedNetwork, forecast},
+    deploy::{Changes, Release, Replacement, Step, Strategy, changes::SharedNetwork, dry_run},
     options::{Stage, StageKind},
 };
 
@@ -410,7 +410,7 @@ fn dry_runs_of_both_major_versions_name_the_outdated_containers() {
         let report =
             String::from_iter(events.map(|event| format!("{prefix} Container {event} \n")));
         assert_eq!(
-            forecast::parse(&report, &containers).unwrap().outdated,
+            dry_run::parse(&report, &containers).unwrap().outdated,
             names("api-1 web-1")
         );
     }
@@ -428,7 +428,7 @@ fn dry_run_that_is_unreadable_or_replaces_a_network_is_an_error() {
             "new settings of the network shop_default",
         ),
     ] {
-        let error = forecast::parse(report, &[&container("api-1")]).unwrap_err();
+        let error = dry_run::parse(report, &[&container("api-1")]).unwrap_err();
         assert!(format!("{error:?}").contains(expected), "{error:?}");
     }
 }
@@ -478,7 +478,10 @@ fn mode_http_is_a_label_that_yields_to_the_users_own() {
     let has_label =
         ["api", "chat", "db"].map(|name| settings(&file, name).contains(r#""ProxyMode":"http""#));
     assert_eq!(has_label, [true, false, false]);
-    assert_eq!(Placement::of_file(&file).unwrap().http, plan.placement.http);
+    assert_eq!(
+        Placement::from_override_file(&file).unwrap().http,
+        plan.placement.http
+    );
 }
 
 #[test]

@@ -57,7 +57,7 @@ fn outcome(
     project: &Project,
     [before, now]: [&str; 2],
     cluster: &ClusterFacts,
-) -> (Vec<Code>, Option<HomeReason>, bool) {
+) -> (Vec<CheckCode>, Option<HomeReason>, bool) {
     let previous = Placement {
         project: "shop".into(),
         services: names(before),
@@ -81,25 +81,25 @@ fn copied_volume_moves_the_home_and_a_restore_needs_force() {
     let restored = |code| (vec![code], Some(HomeReason::Restore), false);
     assert_eq!(
         outcome(&shop(false), ADDED, &stopped),
-        restored(Code::EmptyCopy)
+        restored(CheckCode::EmptyCopy)
     );
     let mut dead = with_home("there", Some("Tombstone"), |home| home.is_member = false);
     dead.instances[0].down = true;
     assert_eq!(
         outcome(&shop(false), ADDED, &dead),
-        restored(Code::SecondCopy)
+        restored(CheckCode::SecondCopy)
     );
     let failing = with_home("there", Some("Unhealthy"), |_| {});
     assert_eq!(
         outcome(&shop(true), ADDED, &failing),
-        restored(Code::SecondCopy)
+        restored(CheckCode::SecondCopy)
     );
 }
 
 #[test]
 fn copy_that_is_forced_beside_a_working_one_moves_nothing() {
     let working = with_home("there", Some("Alive"), |_| {});
-    let expected = (vec![Code::SecondCopy], None, true);
+    let expected = (vec![CheckCode::SecondCopy], None, true);
     assert_eq!(outcome(&shop(true), ADDED, &working), expected);
 }
 
@@ -107,7 +107,7 @@ fn copy_that_is_forced_beside_a_working_one_moves_nothing() {
 fn repeated_choice_of_a_former_home_never_gets_the_callers_back() {
     for status in [None, Some("Alive"), Some("Unhealthy")] {
         let cluster = with_home("there", status, |_| {});
-        let expected = (vec![Code::OutdatedCopy], None, false);
+        let expected = (vec![CheckCode::OutdatedCopy], None, false);
         assert_eq!(outcome(&shop(true), ["db", "db"], &cluster), expected);
         assert_eq!(
             outcome(&shop(true), ["db", "web"], &cluster),
@@ -159,7 +159,7 @@ fn volume_of_a_former_home_is_no_evidence_of_a_copy() {
             home.is_member = is_member;
             home.former_hosts.push("here".into());
         });
-        let expected = (vec![Code::OutdatedCopy], Some(reason), false);
+        let expected = (vec![CheckCode::OutdatedCopy], Some(reason), false);
         assert_eq!(outcome(&shop(true), ADDED, &cluster), expected);
     }
 }
@@ -168,7 +168,11 @@ fn volume_of_a_former_home_is_no_evidence_of_a_copy() {
 fn force_restores_a_home_that_is_silent_and_not_dead_yet() {
     let mut cluster = with_home("there", Some("Alive"), |_| {});
     cluster.homes.as_mut().unwrap().silent.push("there".into());
-    let expected = (vec![Code::SecondCopy], Some(HomeReason::Restore), false);
+    let expected = (
+        vec![CheckCode::SecondCopy],
+        Some(HomeReason::Restore),
+        false,
+    );
     assert_eq!(outcome(&shop(false), ADDED, &cluster), expected);
 }
 
@@ -181,7 +185,7 @@ fn reinstalled_home_does_not_start_empty_while_its_project_runs() {
         name: "shop/web".into(),
         ..database("Alive", &[])
     });
-    assert_eq!(codes(&cluster), [Code::EmptyCopy]);
+    assert_eq!(codes(&cluster), [CheckCode::EmptyCopy]);
 }
 
 #[test]
@@ -191,7 +195,7 @@ fn home_goes_on_beside_an_older_copy_and_keeps_its_data() {
         outcome(&shop(true), ["db", "db"], &cluster),
         (vec![], None, false)
     );
-    let expected = (vec![Code::AbandonedData], None, false);
+    let expected = (vec![CheckCode::AbandonedData], None, false);
     assert_eq!(outcome(&shop(true), ["db", "web"], &cluster), expected);
 }
 

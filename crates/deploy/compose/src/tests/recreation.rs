@@ -3,8 +3,8 @@
 use super::*;
 use crate::{
     override_file::{
-        recreation::foresee,
-        renewal::{has_earlier_program, renew_stand_ins},
+        recreation::plan_recreations,
+        renewal::{has_older_image, renew_stand_ins},
     },
     plan::Drawback,
     project::targets::{self, PROJECT_VARIABLE},
@@ -70,7 +70,7 @@ pub(super) struct Host {
 impl Host {
     /// Returns the services that `up` recreates, and asserts that the plan predicted all of them.
     pub(super) fn deploy(&mut self, project: &Project, chosen: &str) -> String {
-        let (previous, cluster) = (Placement::of_file(&self.file), cluster(&[]));
+        let (previous, cluster) = (Placement::from_override_file(&self.file), cluster(&[]));
         let containers = containers_of(&self.file);
         let mut plan = Plan::new(
             project,
@@ -82,7 +82,7 @@ impl Host {
         renew_stand_ins(&mut plan, self.renews);
         let render = |plan: &Plan<'_>| override_file::render(plan, "/run/alpha/stand-ins");
         let kept = hashes(&render(&plan));
-        foresee(&mut plan, &kept);
+        plan_recreations(&mut plan, &kept);
         let mut changed = hashes(&self.file);
         self.file = render(&plan);
         let after = hashes(&self.file);
@@ -167,7 +167,7 @@ fn caller_without_a_link_gets_it_in_the_first_move_unless_it_has_data() {
 #[test]
 fn stand_in_of_0_4_0_stays_until_its_service_moves() {
     let first = |name| {
-        BTreeMap::from_iter(sys::released::files(name))
+        BTreeMap::from_iter(sys::release_fixtures::files(name))
             .remove("4543c6b2")
             .unwrap()
     };
@@ -268,6 +268,6 @@ fn stand_in_keeps_an_earlier_program_unless_it_has_failed() {
         }];
         let mut plan = Plan::new(&project, names("web"), None, &cluster, &containers);
         renew_stand_ins(&mut plan, false);
-        assert_eq!(has_earlier_program(&plan, "db"), is_kept);
+        assert_eq!(has_older_image(&plan, "db"), is_kept);
     }
 }

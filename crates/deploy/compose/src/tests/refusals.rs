@@ -49,7 +49,7 @@ impl Scenario {
         self
     }
 
-    fn show(&self, code: Code, title: &str) -> String {
+    fn show(&self, code: CheckCode, title: &str) -> String {
         let previous = (!self.before.is_empty()).then(|| Placement {
             project: "shop".into(),
             services: names(self.before),
@@ -94,7 +94,7 @@ fn empty() -> Project {
 }
 
 fn filled() -> Project {
-    shop("orders:/data", &[("orders", Files::Data)])
+    shop("orders:/data", &[("orders", FileState::Data)])
 }
 
 fn alone(project: Project) -> Scenario {
@@ -118,20 +118,20 @@ fn cluster_checks() -> String {
     let uploads = json!({ "volumes": [{ "type": "volume", "source": "uploads" }] });
     [
         changed(|cluster| cluster.status.encrypted = Some(false))
-            .show(Code::NoGossipKey, "the hosts have not joined"),
-        starting.show(Code::AgentNotReady, "the agent has just started"),
+            .show(CheckCode::NoGossipKey, "the hosts have not joined"),
+        starting.show(CheckCode::AgentNotReady, "the agent has just started"),
         changed(|cluster| cluster.engine.is_rootless = true)
-            .show(Code::RootlessEngine, "rootless Docker"),
+            .show(CheckCode::RootlessEngine, "rootless Docker"),
         changed(|cluster| cluster.is_guest = true)
-            .show(Code::UnseenProject, "a guest sees no project"),
+            .show(CheckCode::UnseenProject, "a guest sees no project"),
         Scenario::new(empty(), cluster(&[database("Alive", &["blog"])]))
-            .show(Code::NameConflict, "two projects have one name"),
+            .show(CheckCode::NameConflict, "two projects have one name"),
         alone(project(json!({ "db": uploads, "web": uploads })))
-            .show(Code::Separation, "a shared volume"),
+            .show(CheckCode::Separation, "a shared volume"),
         alone(project(
             json!({ "db": {}, "web": { "network_mode": "service:db" } }),
         ))
-        .show(Code::Separation, "a shared namespace"),
+        .show(CheckCode::Separation, "a shared namespace"),
     ]
     .concat()
 }
@@ -147,22 +147,24 @@ fn arrivals() -> String {
         .services
         .extend(project(json!({ "web": {} })).services);
     [
-        home_elsewhere(empty(), Some("Alive")).show(Code::SecondCopy, "db runs on another host"),
+        home_elsewhere(empty(), Some("Alive"))
+            .show(CheckCode::SecondCopy, "db runs on another host"),
         home_elsewhere(shop(":/data", &[]), Some("Alive")).show(
-            Code::SecondCopy,
+            CheckCode::SecondCopy,
             "db runs on another host, with an anonymous volume",
         ),
         home_elsewhere(filled(), Some("Alive"))
             .with(running("orders"))
-            .show(Code::SecondCopy, "db runs on both hosts"),
+            .show(CheckCode::SecondCopy, "db runs on both hosts"),
         Scenario::new(empty(), cluster(&[dead_database("web-02")]))
-            .show(Code::SecondCopy, "the host of db is down"),
-        home_elsewhere(empty(), None).show(Code::EmptyCopy, "db is stopped on another host"),
-        Scenario::new(with_web, reinstalled).show(Code::EmptyCopy, "the host was reinstalled"),
-        Scenario::new(filled(), former).show(Code::OutdatedCopy, "db returns to an old volume"),
+            .show(CheckCode::SecondCopy, "the host of db is down"),
+        home_elsewhere(empty(), None).show(CheckCode::EmptyCopy, "db is stopped on another host"),
+        Scenario::new(with_web, reinstalled).show(CheckCode::EmptyCopy, "the host was reinstalled"),
+        Scenario::new(filled(), former)
+            .show(CheckCode::OutdatedCopy, "db returns to an old volume"),
         home_elsewhere(filled(), None)
             .placed("db", "db")
-            .show(Code::OutdatedCopy, "a replaced host comes back"),
+            .show(CheckCode::OutdatedCopy, "a replaced host comes back"),
     ]
     .concat()
 }
@@ -176,16 +178,19 @@ fn departures() -> String {
     [
         alone(filled())
             .placed("db", "")
-            .show(Code::AbandonedData, "db is left out"),
+            .show(CheckCode::AbandonedData, "db is left out"),
         home_elsewhere(filled(), Some("Alive"))
             .placed("", "")
             .with(running("orders"))
-            .show(Code::AbandonedData, "db was also started on another host"),
+            .show(
+                CheckCode::AbandonedData,
+                "db was also started on another host",
+            ),
         home_elsewhere(filled(), Some("Alive"))
             .placed("db", "")
             .with(anonymous)
             .show(
-                Code::AbandonedData,
+                CheckCode::AbandonedData,
                 "an anonymous volume is left after a move",
             ),
     ]
@@ -194,13 +199,17 @@ fn departures() -> String {
 
 fn changed_mounts() -> String {
     let remounted = |mounts, files| {
-        alone(shop(mounts, &[("orders", Files::Data), ("pgdata", files)])).with(running("orders"))
+        alone(shop(
+            mounts,
+            &[("orders", FileState::Data), ("pgdata", files)],
+        ))
+        .with(running("orders"))
     };
-    let mut early = remounted("pgdata:/data", Files::Data);
-    early.project.scan.contents[1].1.made = Some(Timestamp::EPOCH);
+    let mut early = remounted("pgdata:/data", FileState::Data);
+    early.project.scan.contents[1].1.filled_at = Some(Timestamp::EPOCH);
     early.containers[0].is_running = false;
     early.containers[0].last_run = "2026-01-02T00:00:00Z".parse().ok();
-    let mut redirected = remounted("orders:/data", Files::None);
+    let mut redirected = remounted("orders:/data", FileState::None);
     redirected.containers[0]
         .path_variables
         .push(("PGDATA".into(), "/data".into()));
@@ -216,18 +225,19 @@ fn changed_mounts() -> String {
     orphan.records[0].service = "postgres".into();
     let new_image = page::section(
         "DataAtRisk: the new image has another PGDATA (deploy and up)",
-        [redirected_by_image("db", "PGDATA", "/data", "/data/18", Advice::Up).problem],
+        [redirected_by_image("db", "PGDATA", "/data", "/data/18", FixWording::Up).problem],
     );
     [
-        remounted("pgdata:/data", Files::None).show(Code::Relocation, "the volume was renamed"),
-        remounted("pgdata:/data", Files::Data)
-            .show(Code::Relocation, "it was copied while db runs"),
-        early.show(Code::Relocation, "it was copied before db stopped"),
-        remounted("", Files::None).show(Code::Relocation, "the mount was removed"),
-        redirected.show(Code::Relocation, "PGDATA changed"),
+        remounted("pgdata:/data", FileState::None)
+            .show(CheckCode::Relocation, "the volume was renamed"),
+        remounted("pgdata:/data", FileState::Data)
+            .show(CheckCode::Relocation, "it was copied while db runs"),
+        early.show(CheckCode::Relocation, "it was copied before db stopped"),
+        remounted("", FileState::None).show(CheckCode::Relocation, "the mount was removed"),
+        redirected.show(CheckCode::Relocation, "PGDATA changed"),
         alone(filled())
             .with(orphan)
-            .show(Code::SecondWriter, "the service was renamed"),
+            .show(CheckCode::SecondWriter, "the service was renamed"),
         new_image,
     ]
     .concat()

@@ -12,14 +12,14 @@ use std::{
 use problem::{Error, Exit};
 use tokio::time::Instant;
 
-use self::fake::{CRASHES, ERRS, Fake, Fault, HANGS, IGNORES_STOP, World, image};
+use self::fake::{CRASHES, Fake, FakeState, Fault, HANGS, IGNORES_STOP, RETURNS_ERRORS, image};
 use super::*;
 use crate::{
     deploy::{
         Changes, Release, Rollout, changes::SharedNetwork, effects::Engine as _,
         neighbours::last_addresses,
     },
-    files::Event,
+    files::DeployPhase,
     options::{DeployOptions, Stage},
 };
 
@@ -32,7 +32,7 @@ struct Run {
     calls: Vec<&'static str>,
     outages: BTreeSet<String>,
     output: String,
-    world: World,
+    world: FakeState,
 }
 
 impl Run {
@@ -45,7 +45,7 @@ impl Run {
     }
 }
 
-async fn deploy(world: &World, project: &Project, fault: Option<(Fault, usize)>) -> Run {
+async fn deploy(world: &FakeState, project: &Project, fault: Option<(Fault, usize)>) -> Run {
     let (fake, cluster) = (
         Fake::new(world, project, fault),
         cluster(&world.instances()),
@@ -139,8 +139,8 @@ fn with_image(services: &Value, image: &str) -> Project {
     project(services)
 }
 
-async fn running(services: &Value) -> World {
-    let run = deploy(&World::default(), &with_image(services, "old"), None).await;
+async fn running(services: &Value) -> FakeState {
+    let run = deploy(&FakeState::default(), &with_image(services, "old"), None).await;
     assert!(run.has_succeeded(), "{run:?}");
     run.world
 }
@@ -154,7 +154,7 @@ fn behind_nginx(replicas: usize, parallelism: usize) -> Value {
     json!({ "networks": { "edge": {} }, "scale": replicas, "deploy": { "update_config": { "parallelism": parallelism } } })
 }
 
-fn addresses(world: &World) -> BTreeSet<IpAddr> {
+fn addresses(world: &FakeState) -> BTreeSet<IpAddr> {
     let web = world
         .containers
         .iter()
@@ -186,7 +186,7 @@ fn situations() -> Vec<(Value, Value)> {
 }
 
 /// Whether each service has containers that get its calls, and all of them work.
-fn serves(world: &World, project: &Project) -> bool {
+fn all_services_serve(world: &FakeState, project: &Project) -> bool {
     project
         .services
         .keys()
@@ -199,7 +199,7 @@ fn serves(world: &World, project: &Project) -> bool {
 }
 
 /// Whether the containers are exactly those of the project, and nothing else is left.
-fn is_released(world: &World, project: &Project) -> bool {
+fn is_released(world: &FakeState, project: &Project) -> bool {
     let wanted: usize = project
         .services
         .values()
@@ -207,7 +207,7 @@ fn is_released(world: &World, project: &Project) -> bool {
         .sum();
     let is_current =
         |container: &LocalContainer| project.services[&container.service].image == container.image;
-    serves(world, project)
+    all_services_serve(world, project)
         && world.containers.len() == wanted
         && world.containers.iter().all(is_current)
         && world.snapshots.is_empty()
@@ -238,7 +238,7 @@ async fn fault_at_any_call_leaves_a_release_that_serves_or_is_repaired() {
                 // exempt.
                 if fault == Fault::Interruption || (fault == Fault::Error && is_good) {
                     assert!(
-                        serves(&run.world, &project) && !run.outages.contains("api"),
+                        all_services_serve(&run.world, &project) && !run.outages.contains("api"),
                         "{}",
                         case()
                     );
@@ -250,7 +250,11 @@ async fn fault_at_any_call_leaves_a_release_that_serves_or_is_repaired() {
                     continue;
                 }
                 let next = deploy(&run.world, &project, None).await;
-                let is_right = if is_good { is_released } else { serves };
+                let is_right = if is_good {
+                    is_released
+                } else {
+                    all_services_serve
+                };
                 assert!(
                     next.has_succeeded() == is_good && is_right(&next.world, &project),
                     "{}\n{next:?}",
@@ -292,7 +296,10 @@ async fn mounted_files_have_the_version_of_the_containers_that_serve() {
     for (services, _) in situations() {
         let mut world = running(&services).await;
         world.files.clear();
-        for (image, last_event) in [("new", Event::Success), (CRASHES, Event::Rollback)] {
+        for (image, last_event) in [
+            ("new", DeployPhase::Success),
+            (CRASHES, DeployPhase::Rollback),
+        ] {
             let files = deploy(&world, &with_image(&services, image), None)
                 .await
                 .world
@@ -340,10 +347,10 @@ async fn service_with_a_neighbour_serves_throughout_and_ends_at_its_old_addresse
         world.containers.retain(|one| one.service == "web");
         let version = |image| with_image(&json!({ "web": web }), image);
         let has_old_addresses = |run: &Run| addresses(&run.world) == addresses(&world);
-        let names = |world: &World| {
+        let names = |world: &FakeState| {
             BTreeSet::from_iter(world.containers.iter().map(|one| one.name.clone()))
         };
-        for image in ["new", CRASHES, HANGS, ERRS] {
+        for image in ["new", CRASHES, HANGS, RETURNS_ERRORS] {
             let run = deploy(&world, &version(image), None).await;
             assert_eq!(run.has_succeeded(), image == "new", "{run:?}");
             assert!(run.outages.is_empty() && has_old_addresses(&run), "{run:?}");
@@ -382,7 +389,7 @@ async fn temporary_addresses_lead_to_the_service_and_later_deploys_reuse_them() 
         let temporary = (3 + replicas..3 + 2 * replicas)
             .map(|number| IpAddr::from([172, 18, 0, u8::try_from(number).unwrap()]));
         let expected = Vec::from_iter(temporary.map(|address| (address, permanent.clone())));
-        for image in ["new", HANGS, "newer", ERRS, "newest"] {
+        for image in ["new", HANGS, "newer", RETURNS_ERRORS, "newest"] {
             let run = deploy(&world, &with_image(&json!({ "web": web }), image), None).await;
             let forwarders = Vec::from_iter(run.world.forwarders.clone());
             assert_eq!(forwarders, expected, "{run:?}");
@@ -435,7 +442,7 @@ async fn no_call_reaches_a_container_before_it_has_passed() {
 #[tokio::test(start_paused = true)]
 async fn service_with_data_returns_only_on_request() {
     for (action, serving, advice) in [
-        ("pause", ERRS, "failure_action: rollback"),
+        ("pause", RETURNS_ERRORS, "failure_action: rollback"),
         ("rollback", "old", "the old db is running again"),
     ] {
         let services = json!({ "db": {
@@ -444,7 +451,7 @@ async fn service_with_data_returns_only_on_request() {
         } });
         let mut world = running(&services).await;
         for _repetition in 0..2 {
-            let run = deploy(&world, &with_image(&services, ERRS), None).await;
+            let run = deploy(&world, &with_image(&services, RETURNS_ERRORS), None).await;
             assert!(run.error().to_string().contains(advice), "{run:?}");
             assert_eq!(run.world.serving("db"), [serving]);
             world = run.world;
@@ -470,7 +477,7 @@ async fn container_that_cannot_be_saved_serves_on() {
 #[tokio::test(start_paused = true)]
 async fn failed_first_start_fails_again() {
     let project = with_image(&json!({ "web": published() }), HANGS);
-    let first = deploy(&World::default(), &project, None).await;
+    let first = deploy(&FakeState::default(), &project, None).await;
     let second = deploy(&first.world, &project, None).await;
     assert_eq!(first.error().to_string(), second.error().to_string());
 }
@@ -478,8 +485,8 @@ async fn failed_first_start_fails_again() {
 #[tokio::test(start_paused = true)]
 async fn failed_attempts_to_repair_a_first_start_leave_no_further_containers() {
     let services = json!({ "api": { "expose": ["80"] } });
-    let mut world = World::default();
-    for image in [HANGS, ERRS, CRASHES] {
+    let mut world = FakeState::default();
+    for image in [HANGS, RETURNS_ERRORS, CRASHES] {
         let run = deploy(&world, &with_image(&services, image), None).await;
         assert!(
             !run.has_succeeded() && run.world.containers.len() == 1,
@@ -517,7 +524,7 @@ async fn independent_services_share_their_watch_and_fail_by_themselves() {
 async fn server_that_leaves_its_pid_file_returns_from_its_image() {
     for name in ["web", "former"] {
         let first = deploy(
-            &World::default(),
+            &FakeState::default(),
             &with_image(&json!({ name: published() }), IGNORES_STOP),
             None,
         )

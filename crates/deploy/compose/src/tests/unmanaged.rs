@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use super::*;
 use crate::{
+    compose_cli::{ComposeFiles, OverrideFile, Variables},
     engine::store::last_placement,
     override_file::unmanaged::*,
-    programs::{Files, OverrideFile, Variables},
 };
 
 fn running(service: &str, has_labels: bool) -> LocalContainer {
@@ -57,7 +57,8 @@ fn service_of_an_active_profile_needs_a_name_unless_0_4_0_ran_it_here() {
         let mut project = project(json!({ "web": {}, "cron": { "profiles": ["full"] } }));
         let containers = Vec::from_iter(container.map(|has_labels| running("cron", has_labels)));
         let (active, chosen, previous) = (names(active), names("web"), previous.as_ref());
-        let kept = switch_on(&mut project, &active, &chosen, previous, &containers);
+        let kept =
+            mark_active_profile_services(&mut project, &active, &chosen, previous, &containers);
         let plan = Plan::new(&project, chosen, previous, &cluster, &[]);
         assert_eq!(plan.tools.contains("cron"), is_tool, "{previous:?}");
         assert_eq!(kept.contains("cron"), is_tool && !active.is_empty());
@@ -86,7 +87,7 @@ fn unread_file_matters_for_each_database_that_would_start() {
     let meant = project(json!({
         "db": { "labels": { "SidecarStandIn": "shop/db" } }, "web": { "labels": { "SidecarCompose": "shop/web" } },
     }));
-    assert!(is_read(&meant, &meant) && !is_read(&plain, &meant));
+    assert!(is_override_read(&meant, &meant) && !is_override_read(&plain, &meant));
     for chosen in ["web", "db"] {
         let plan = Plan::new(&plain, names(chosen), None, &cluster, &[]);
         assert_eq!(unplanned_data(&plan, &plain), ["db"]);
@@ -97,7 +98,7 @@ fn unread_file_matters_for_each_database_that_would_start() {
 #[test]
 fn newest_container_shows_whether_the_file_is_passed() {
     let flagged = ["compose.yaml", "own.yaml"].map(PathBuf::from);
-    let files = Files::find(&flagged, &Variables::default()).unwrap();
+    let files = ComposeFiles::find(&flagged, &Variables::default()).unwrap();
     let created = |time: &str, files: &str| LocalContainer {
         created: time.into(),
         files: files.split(',').map(PathBuf::from).collect(),
@@ -108,7 +109,7 @@ fn newest_container_shows_whether_the_file_is_passed() {
         previous,
     };
     let shows = |target: &str, containers: &[LocalContainer]| {
-        is_passed(
+        is_override_passed(
             &file(target, None),
             &files,
             &placement("", true),
@@ -131,7 +132,7 @@ fn newest_container_shows_whether_the_file_is_passed() {
     let by_default = created("1", "compose.yaml,compose.override.yaml");
     assert!(!shows("compose.override.yaml", &[by_default]));
     let released = placement("", false);
-    assert!(is_passed(
+    assert!(is_override_passed(
         &file(own, Some(released.clone())),
         &files,
         &released,
@@ -141,8 +142,8 @@ fn newest_container_shows_whether_the_file_is_passed() {
     let [mut passed, mut listed] = [placement("", true), placement("", true)];
     passed.is_passed = true;
     listed.was_listed = true;
-    assert!(!is_passed(&file(own, None), &files, &passed, &[]));
-    assert!(!is_passed(
+    assert!(!is_override_passed(&file(own, None), &files, &passed, &[]));
+    assert!(!is_override_passed(
         &file(own, None),
         &files,
         &listed,
@@ -176,7 +177,8 @@ fn project_with_the_same_services_is_named_until_this_one_runs_elsewhere() {
     };
     let warnings = |chosen, instances: &[Instance]| {
         let cluster = cluster(instances);
-        let all = other_projects(&Plan::new(&project, names(chosen), None, &cluster, &[]));
+        let all =
+            similar_project_warnings(&Plan::new(&project, names(chosen), None, &cluster, &[]));
         String::from_iter(all.into_iter().map(|warning| warning.what))
     };
     for chosen in ["web", "db"] {

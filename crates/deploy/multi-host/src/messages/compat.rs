@@ -2,13 +2,13 @@
 
 use compose::{
     options::{DeployOptions, Stage},
-    rules::{Advice, Code, FailedCheck},
+    rules::{CheckCode, FailedCheck, FixWording},
 };
 use problem::Error;
 use serde::{Deserialize, Serialize};
-use sys::text::values::{parse_duration, print_duration};
+use sys::text::values::{format_duration, parse_duration};
 
-use super::{Access, DataMount, HostReport, Input};
+use super::{Access, DataMount, HostReport, MountInput};
 
 /// Request to check or run one deploy stage.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -24,7 +24,7 @@ pub struct StageRequest {
 
 impl StageRequest {
     pub fn new(mut options: DeployOptions, commit: Option<String>, stage: Stage) -> Self {
-        let set = switches(&mut options)
+        let set = boolean_flags(&mut options)
             .into_iter()
             .filter(|(_, is_set)| **is_set);
         let mut flags = Vec::from_iter(set.map(|(flag, _)| flag.to_owned()));
@@ -37,8 +37,8 @@ impl StageRequest {
             "--parallel",
             options.parallel.map(|number| number.to_string()).as_slice(),
         );
-        add("--timeout", options.timeout.map(print_duration).as_slice());
-        add("--watch", options.watch.map(print_duration).as_slice());
+        add("--timeout", options.timeout.map(format_duration).as_slice());
+        add("--watch", options.watch.map(format_duration).as_slice());
         Self {
             flags,
             moves_data: options.move_data,
@@ -56,7 +56,7 @@ impl StageRequest {
         };
         for arg in &self.flags {
             let (flag, value) = arg.split_once('=').unwrap_or((arg, ""));
-            set(&mut options, flag, value).ok_or_else(|| {
+            apply_flag(&mut options, flag, value).ok_or_else(|| {
                 Error::usage(format!(
                     "the host's version of sidecar does not support {flag}; upgrade it"
                 ))
@@ -66,7 +66,7 @@ impl StageRequest {
     }
 }
 
-fn set(options: &mut DeployOptions, flag: &str, value: &str) -> Option<()> {
+fn apply_flag(options: &mut DeployOptions, flag: &str, value: &str) -> Option<()> {
     match flag {
         "--recreate" => options.recreate.push(value.to_owned()),
         "--profile" => options.profiles.push(value.to_owned()),
@@ -74,7 +74,7 @@ fn set(options: &mut DeployOptions, flag: &str, value: &str) -> Option<()> {
         "--timeout" => options.timeout = Some(parse_duration(value)?),
         "--watch" => options.watch = Some(parse_duration(value)?),
         _ => {
-            let mut switches = switches(options).into_iter();
+            let mut switches = boolean_flags(options).into_iter();
             let (_, is_set) = switches.find(|(name, _)| *name == flag)?;
             *is_set = true;
         }
@@ -82,7 +82,7 @@ fn set(options: &mut DeployOptions, flag: &str, value: &str) -> Option<()> {
     Some(())
 }
 
-fn switches(options: &mut DeployOptions) -> [(&'static str, &mut bool); 7] {
+fn boolean_flags(options: &mut DeployOptions) -> [(&'static str, &mut bool); 7] {
     [
         ("--dry-run", &mut options.dry_run),
         ("--pull", &mut options.pull),
@@ -99,7 +99,7 @@ pub(crate) fn upgrade_report(report: &mut HostReport) {
     report.failed_checks.iter_mut().for_each(upgrade_check);
     report
         .inputs
-        .extend(report.mounts.iter().map(|mount| Input {
+        .extend(report.mounts.iter().map(|mount| MountInput {
             mount: DataMount {
                 service: mount.service.clone(),
                 ..DataMount::default()
@@ -111,13 +111,13 @@ pub(crate) fn upgrade_report(report: &mut HostReport) {
                 Access::ReadOnly
             },
             is_missing: mount.is_missing,
-            ..Input::default()
+            ..MountInput::default()
         }));
 }
 
 /// Rewords the `--force` hints of hosts before version 0.8.0, which use these exact words even with
 /// `--move-data`.
-pub(crate) fn reword_force(report: &mut HostReport, advice: Advice) {
+pub(crate) fn reword_force(report: &mut HostReport, advice: FixWording) {
     let checks = report
         .failed_checks
         .iter_mut()
@@ -125,7 +125,7 @@ pub(crate) fn reword_force(report: &mut HostReport, advice: Advice) {
     for FailedCheck { problem, .. } in checks {
         problem.remedy = problem
             .remedy
-            .replace("use --force", &format!("use {}", advice.force()));
+            .replace("use --force", &format!("use {}", advice.force_flag()));
     }
 }
 
@@ -133,15 +133,15 @@ pub(crate) fn reword_force(report: &mut HostReport, advice: Advice) {
 /// subject, and all of them recommend a label.
 fn upgrade_check(FailedCheck { id, problem }: &mut FailedCheck) {
     if !problem.subject.is_empty() && !problem.subject.contains('/') {
-        id.code = Code::DataAtRisk;
+        id.code = CheckCode::DataAtRisk;
     }
     // These are the exact words of 0.6.0.
     let label = format!("give {} the label SidecarData=false", problem.subject);
-    let key = Advice::Up.disposable(&problem.subject);
+    let key = FixWording::Up.how_to_mark_disposable(&problem.subject);
     problem.cause = problem.cause.replace(&label, &key);
     problem.remedy = problem.remedy.replace(
         "give each the label SidecarData=false",
-        Advice::Up.separable(),
+        FixWording::Up.how_to_mark_all_disposable(),
     );
 }
 

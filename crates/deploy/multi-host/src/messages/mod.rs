@@ -1,7 +1,7 @@
 //! The protocol between `sidecar up` and the session on a host.
 //!
 //! Laptops and hosts upgrade at different times. So every field has a default that must match the
-//! behaviour of earlier versions, and a new request goes only to hosts whose [`Revision`] supports
+//! behaviour of earlier versions, and a new request goes only to hosts whose [`ProtocolRevision`] supports
 //! it. An enum in a response cannot get a new variant.
 
 pub mod compat;
@@ -12,9 +12,9 @@ use std::{
 };
 
 use compose::{
-    files::{Conflict, Manifest, Mount, history::PastDeploy},
+    files::{Conflict, Manifest, ProjectMount, history::PastDeploy},
     output::StopFirst,
-    rules::{Action, Data, FailedCheck, teardown::Declarations},
+    rules::{Action, DataState, FailedCheck, teardown::VolumeDeclarations},
 };
 use deploy_state::ProjectRevision;
 use docker::is_anonymous_volume;
@@ -25,9 +25,9 @@ use self::compat::StageRequest;
 
 /// The protocol version, incremented with each addition.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Revision(u32);
+pub struct ProtocolRevision(u32);
 
-impl Revision {
+impl ProtocolRevision {
     /// Adds the requests after [`Request::Logs`], and a second [`Request::Check`].
     pub const V0_7: Self = Self(1);
     /// Adds the requests after [`Request::LastLines`], and fixes that are worded for `--move-data`.
@@ -39,7 +39,7 @@ impl Revision {
 /// `sudo` before reading any input.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Opening {
+pub struct SessionOptions {
     pub project: String,
     /// The directory of the first Compose file, relative to that of `sidecar.yaml`.
     pub base: String,
@@ -60,7 +60,7 @@ pub struct Opening {
 /// A request from the laptop to a host. Each variant documents its response, unless that is empty.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// Returns a [`Description`], which is also the first message of a session.
+    /// Returns a [`HostDescription`], which is also the first message of a session.
     Describe,
     /// Waits for other runs to finish. Returns whether there was one.
     Lock,
@@ -69,7 +69,7 @@ pub enum Request {
     Offer(Manifest),
     /// Runs the preflight checks. Returns a [`HostReport`].
     Check(StageRequest),
-    /// Builds and pulls the images for the checked request. Returns [`Work`].
+    /// Builds and pulls the images for the checked request. Returns [`HostWork`].
     Prepare,
     /// Fails if `Invite` and `Join` would lack their privileges.
     RequireRoot,
@@ -80,7 +80,7 @@ pub enum Request {
     Release(StageRequest),
     /// Ends a run that has succeeded on all hosts. The stage runs only if the host has new files.
     Finish(StageRequest),
-    /// Measures a mount. Returns an [`Extent`].
+    /// Measures a mount. Returns an [`DiskUsage`].
     Measure(DataMount),
     /// Stops these services. Those that still have their home here start again when the session ends.
     Stop(Vec<String>),
@@ -109,7 +109,7 @@ pub enum Request {
         removes_volumes: bool,
         /// The volumes in the checkout. Version 0.7.0 neither sends nor reads them.
         #[serde(default)]
-        declarations: Option<Declarations>,
+        declarations: Option<VolumeDeclarations>,
     },
     /// Stops and removes the containers of these services.
     RemoveServices(Vec<String>),
@@ -171,8 +171,8 @@ impl LogSelection {
 /// What a host reports about itself before it has seen the release.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Description {
-    pub revision: Revision,
+pub struct HostDescription {
+    pub revision: ProtocolRevision,
     /// The host's name in the cluster. Empty in a read-only session, which needs no agent.
     pub name: String,
     pub has_key: bool,
@@ -210,8 +210,8 @@ pub struct Container {
 pub struct HostReport {
     pub services: Vec<Service>,
     /// The mounts inside the project directory, for the rule on files and for laptops with version 0.6.0.
-    pub mounts: Vec<Mount>,
-    pub inputs: Vec<Input>,
+    pub mounts: Vec<ProjectMount>,
+    pub inputs: Vec<MountInput>,
     /// The sent files that the run deletes.
     pub deletions: Vec<String>,
     /// The paths that are no longer under `include`. They stay on the host, but builds lack them.
@@ -261,7 +261,7 @@ pub struct Service {
     pub calls: Vec<String>,
     /// The services with which it shares files or a namespace.
     pub shares: Vec<String>,
-    pub data: Data,
+    pub data: DataState,
     /// The name of the member that is its home.
     pub home: Option<String>,
     /// Where this host has its data, if that is [`Data::Here`]; otherwise where it would have it.
@@ -296,7 +296,7 @@ impl DataMount {
 /// A mount, secret or config of a service that a host runs before or after the deploy, and what the host has for it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Input {
+pub struct MountInput {
     pub mount: DataMount,
     /// The source relative to the project directory, if it is inside that.
     pub project_path: Option<String>,
@@ -314,10 +314,10 @@ pub struct Input {
     pub previous_source: Option<String>,
 }
 
-impl Input {
+impl MountInput {
     /// Returns the source with files that did not come from the checkout. That may be the previous
     /// source, since `~` may have resolved differently for the current container.
-    pub(crate) fn original(&self) -> Option<&String> {
+    pub(crate) fn host_owned_source(&self) -> Option<&String> {
         match self.host_files {
             HostFiles::Some(_) => Some(&self.mount.source),
             _ if self.is_sent => None,
@@ -326,7 +326,7 @@ impl Input {
     }
 
     /// Names the source in a message.
-    pub(crate) fn title(&self) -> String {
+    pub(crate) fn display_name(&self) -> String {
         match &self.project_path {
             Some(path) => path.clone(),
             None if self.mount.is_volume() => format!("the volume {}", self.mount.source),
@@ -360,7 +360,7 @@ pub enum HostFiles {
 /// Checksums of the files in a mount that did not come from the checkout.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Digest {
+pub struct MountDigest {
     /// A checksum of the files' names and sizes.
     pub listing: String,
     /// A checksum of the files' contents; `None` if they are too large to read in a preflight
@@ -370,7 +370,7 @@ pub struct Digest {
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Extent {
+pub struct DiskUsage {
     /// Whether the mount source has anything but files of the project and an unfinished copy.
     pub has_data: bool,
     /// Whether the mount source has files, all of which come from the project.
@@ -408,7 +408,7 @@ pub struct ImageHistory {
 /// What a host has to do, once it has the images.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Work {
+pub struct HostWork {
     pub actions: Vec<(String, Action)>,
     /// Whether the host's placement, stand-ins or orphans need a step too.
     pub has_more: bool,

@@ -60,9 +60,9 @@ impl AlreadyFailing {
                 RunStep::Release(stages)
                     if subjects(step).any(|name| self.services.contains(name)) =>
                 {
-                    isolated.extend(restrict(stages, |name| !self.services.contains(name)));
+                    isolated.extend(filter_stages(stages, |name| !self.services.contains(name)));
                     for service in &self.services {
-                        isolated.extend(restrict(stages, |name| name == service));
+                        isolated.extend(filter_stages(stages, |name| name == service));
                     }
                 }
                 _ => isolated.push(step.clone()),
@@ -103,7 +103,7 @@ fn subjects(step: &RunStep) -> impl Iterator<Item = &String> {
 
 /// Returns a step with only those services of `stages` that `is_kept` accepts, or `None` if there
 /// are none.
-fn restrict(stages: &[(usize, Stage)], is_kept: impl Fn(&String) -> bool) -> Option<RunStep> {
+fn filter_stages(stages: &[(usize, Stage)], is_kept: impl Fn(&String) -> bool) -> Option<RunStep> {
     let mut stages = stages.to_vec();
     for (_, stage) in &mut stages {
         stage.subjects.retain(&is_kept);

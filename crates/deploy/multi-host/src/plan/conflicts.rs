@@ -1,40 +1,40 @@
-//! The message for each [`Conflict`] between the placement of a service and its data.
+//! The message for each [`PlacementConflict`] between the placement of a service and its data.
 
 use std::path::Path;
 
-use compose::rules::{Advice, Data, FailedCheck, data::Conflict};
+use compose::rules::{DataState, FailedCheck, FixWording, data::PlacementConflict};
 use problem::Problem;
-use sys::text::some_of;
+use sys::text::format_list;
 
 use super::{
-    facts::{Host, has},
+    facts::{Host, contains_name},
     mounts::Mounts,
-    moves::{Location, Storage, summary},
+    moves::{Location, Storage, describe_usage},
 };
 use crate::messages::DataMount;
 
-pub(super) fn refusal(
+pub(super) fn conflict_error(
     name: &str,
-    conflict: &Conflict,
+    conflict: &PlacementConflict,
     mounts: &Mounts<'_>,
-    advice: Advice,
+    advice: FixWording,
     storage: &mut dyn Storage,
 ) -> FailedCheck {
     let hosts = mounts.hosts;
-    let copies = Copies::measure(name, mounts, storage);
-    let disposable = advice.disposable(name);
+    let copies = DataCopies::measure(name, mounts, storage);
+    let disposable = advice.how_to_mark_disposable(name);
     let mut fixes = Vec::from_iter(copies.earlier_home.map(|host| {
         format!(
             "to return to the earlier data on {host}, add {}, which keeps both copies",
-            advice.force()
+            advice.force_flag()
         )
     }));
     let what = match conflict {
-        Conflict::OtherHost { from, to } => {
+        PlacementConflict::OtherHost { from, to } => {
             let [old, new] = [from, to].map(|host| &hosts[*host]);
             fixes.push(how_to_move(name, old, new, advice));
             // Data that was moved before is not a cache.
-            if new.data(name) != Data::HandedOver {
+            if new.data(name) != DataState::HandedOver {
                 fixes.push(format!("if {name} only keeps a cache, {disposable}"));
             }
             format!(
@@ -42,16 +42,16 @@ pub(super) fn refusal(
                 old.destination, new.destination
             )
         }
-        Conflict::SeveralCopies { holders, target } => {
+        PlacementConflict::SeveralCopies { holders, target } => {
             fixes.push(format!(
                 "list {name} under the host with the current data in sidecar.yaml, and use {} \
                  once, which keeps all volumes",
-                advice.force()
+                advice.force_flag()
             ));
             // This tells the user which copy may be left over.
-            let holders = some_of(holders.iter().map(|host| {
+            let holders = format_list(holders.iter().map(|host| {
                 let host = &hosts[*host];
-                let mark = if has(&host.description.services, name) {
+                let mark = if contains_name(&host.description.services, name) {
                     ""
                 } else {
                     " (not running)"
@@ -63,7 +63,7 @@ pub(super) fn refusal(
                 hosts[*target].destination
             )
         }
-        Conflict::SeveralTargets(targets) => {
+        PlacementConflict::SeveralTargets(targets) => {
             fixes.push(format!(
                 "list {name} under one host only; if it only reads the files, mount them with \
                  :ro; if they are a cache or on shared storage such as NFS, {disposable}"
@@ -71,7 +71,7 @@ pub(super) fn refusal(
             format!(
                 "{name} is stateful, but sidecar.yaml places it on several hosts ({}), each of \
                  which would have different data",
-                some_of(targets.iter().map(|host| &hosts[*host].destination))
+                format_list(targets.iter().map(|host| &hosts[*host].destination))
             )
         }
     };
@@ -96,22 +96,23 @@ pub(super) fn refusal(
 
 /// The copies of a service's data, if it has several.
 #[derive(Default)]
-struct Copies<'a> {
+struct DataCopies<'a> {
     /// The size and last write time of each copy. Only root can measure volumes.
     summaries: Vec<String>,
     /// The host to which the service would return, if it still has its old copy.
     earlier_home: Option<&'a str>,
 }
 
-impl<'a> Copies<'a> {
+impl<'a> DataCopies<'a> {
     fn measure(name: &str, mounts: &Mounts<'a>, storage: &mut dyn Storage) -> Self {
         let hosts = mounts.hosts;
-        let listed =
-            Vec::from_iter((0..hosts.len()).filter(|host| has(&hosts[*host].listed, name)));
+        let listed = Vec::from_iter(
+            (0..hosts.len()).filter(|host| contains_name(&hosts[*host].listed, name)),
+        );
         let has_copy = |host: &usize| match mounts.data(*host, name) {
-            Data::Here => true,
-            Data::HandedOver => listed == [*host],
-            Data::None | Data::Declared => false,
+            DataState::Here => true,
+            DataState::HandedOver => listed == [*host],
+            DataState::None | DataState::Declared => false,
         };
         let holders = Vec::from_iter((0..hosts.len()).filter(has_copy));
         let mut copies = Self::default();
@@ -120,7 +121,7 @@ impl<'a> Copies<'a> {
         }
         for host in holders {
             let destination = &hosts[host].destination;
-            let is_current = mounts.data(host, name) == Data::Here;
+            let is_current = mounts.data(host, name) == DataState::Here;
             for mount in hosts[host].data_mounts(name) {
                 if let Ok(extent) = storage.measure(Location { host, mount })
                     && (is_current || extent.has_data)
@@ -128,7 +129,7 @@ impl<'a> Copies<'a> {
                     copies.summaries.push(format!(
                         "{} on {destination}: {}",
                         mount.source,
-                        summary(&extent)
+                        describe_usage(&extent)
                     ));
                     if !is_current {
                         copies.earlier_home = Some(destination);
@@ -141,7 +142,7 @@ impl<'a> Copies<'a> {
 }
 
 /// Says how to move a service, including what has to change before `--move-data` is accepted.
-fn how_to_move(name: &str, old: &Host, new: &Host, advice: Advice) -> String {
+fn how_to_move(name: &str, old: &Host, new: &Host, advice: FixWording) -> String {
     let (mounts, to) = (old.data_mounts(name), &new.destination);
     let flag = advice.project_flag("--move-data");
     let is_project =
@@ -163,12 +164,12 @@ fn how_to_move(name: &str, old: &Host, new: &Host, advice: Advice) -> String {
              copy the data to {to} yourself and use --force"
         )
     } else if !unmatched.is_empty() {
-        let paths = some_of(unmatched.iter().map(|mount| &mount.target));
+        let paths = format_list(unmatched.iter().map(|mount| &mount.target));
         format!(
             "the data is in an anonymous volume, so to move it, first mount a named volume at \
              {paths} in the Compose file, and then {flag}"
         )
-    } else if new.data(name) == Data::HandedOver {
+    } else if new.data(name) == DataState::HandedOver {
         format!(
             "to move the data, first move any old copy on {to} to a backup directory, and then \
              {flag}"

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use compose::rules::{Copying, Data, FailedCheck, data};
+use compose::rules::{CopyMode, DataState, FailedCheck, data};
 use problem::Problem;
 
 use super::{
@@ -31,7 +31,7 @@ pub fn plan(
     storage: &mut dyn Storage,
 ) -> DataPlan {
     let mounts = Mounts::classify(hosts, storage);
-    let mut failed_checks = Vec::from_iter(lost_directory(&mounts));
+    let mut failed_checks = Vec::from_iter(check_lost_directory(&mounts));
     let mut moves = apply_data_rule(&mounts, options, storage, &mut failed_checks);
     let of_hosts = (0..hosts.len()).flat_map(|host| mounts.failed_checks(host));
     failed_checks.extend(of_hosts.filter(|check| !check.is_about_data()).cloned());
@@ -60,9 +60,9 @@ fn apply_data_rule(
     failed: &mut Vec<FailedCheck>,
 ) -> Vec<Move> {
     let copying = if options.deploy.move_data {
-        Copying::Requested
+        CopyMode::Requested
     } else {
-        Copying::No
+        CopyMode::No
     };
     let mut moves = Vec::new();
     for Service { name, .. } in services(mounts.hosts) {
@@ -75,7 +75,7 @@ fn apply_data_rule(
         let decision = data::apply(name, &facts, copying, options.advice());
         failed.extend(decision.failed_checks);
         if let Some(conflict) = &decision.conflict {
-            failed.push(conflicts::refusal(
+            failed.push(conflicts::conflict_error(
                 name,
                 conflict,
                 mounts,
@@ -92,7 +92,7 @@ fn apply_data_rule(
 
 /// Reports data that may be left in an unknown project directory. Only containers reveal where
 /// plain Compose ran, so without any, its data would be left behind.
-fn lost_directory(mounts: &Mounts<'_>) -> Option<FailedCheck> {
+fn check_lost_directory(mounts: &Mounts<'_>) -> Option<FailedCheck> {
     let hosts = mounts.hosts;
     if hosts
         .iter()
@@ -103,7 +103,7 @@ fn lost_directory(mounts: &Mounts<'_>) -> Option<FailedCheck> {
     let checks = hosts.iter().enumerate().filter_map(|(index, host)| {
         let services = host.report.services.iter();
         let mount = services
-            .filter(|service| mounts.data(index, &service.name) == Data::Declared)
+            .filter(|service| mounts.data(index, &service.name) == DataState::Declared)
             .flat_map(|service| &service.data_mounts)
             .find(|mount| Path::new(&mount.source).starts_with(&host.description.directory))?;
         let DataMount {

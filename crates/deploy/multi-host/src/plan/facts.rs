@@ -2,14 +2,14 @@
 
 use compose::{
     options::{DeployOptions, Stage},
-    rules::{Action, Advice, Data},
+    rules::{Action, DataState, FixWording},
 };
 use deploy_state::ServiceStatus;
 use problem::Problem;
 
 use crate::messages::{
-    Container, DataMount, Description, HostReport, ImageHistory, Input, Revision, Service,
-    Teardown, Work, compat::StageRequest,
+    Container, DataMount, HostDescription, HostReport, HostWork, ImageHistory, MountInput,
+    ProtocolRevision, Service, Teardown, compat::StageRequest,
 };
 
 /// The user's arguments.
@@ -36,12 +36,12 @@ impl UpOptions {
         StageRequest::new(self.deploy.clone(), self.commit.clone(), stage)
     }
 
-    pub(crate) fn advice(&self) -> Advice {
-        Advice::for_up(&self.services, self.deploy.move_data)
+    pub(crate) fn advice(&self) -> FixWording {
+        FixWording::for_up(&self.services, self.deploy.move_data)
     }
 
     pub fn includes(&self, service: &str) -> bool {
-        self.services.is_empty() || has(&self.services, service)
+        self.services.is_empty() || contains_name(&self.services, service)
     }
 }
 
@@ -55,12 +55,12 @@ pub struct Host {
     pub placement: Vec<String>,
     /// Whether its login shell prints to standard output.
     pub has_banner: bool,
-    pub description: Description,
+    pub description: HostDescription,
     pub report: HostReport,
     pub image_history: ImageHistory,
     /// The files whose content this run has sent to it.
     pub received: Vec<String>,
-    pub work: Work,
+    pub work: HostWork,
     /// The result of the last comparison with the host's desired state.
     pub statuses: Vec<ServiceStatus>,
     pub teardown: Teardown,
@@ -68,7 +68,7 @@ pub struct Host {
 
 impl Host {
     /// Labels problems with this host's name.
-    pub fn own(&self, problems: &[Problem]) -> impl Iterator<Item = Problem> {
+    pub fn label_problems(&self, problems: &[Problem]) -> impl Iterator<Item = Problem> {
         problems.iter().map(|problem| Problem {
             part: self.destination.clone(),
             ..problem.clone()
@@ -77,7 +77,7 @@ impl Host {
 
     /// Returns an error that names a command or option if the host still runs 0.6.0.
     pub fn require_v0_7(&self, feature: &str) -> Option<Problem> {
-        (self.description.revision < Revision::V0_7).then(|| {
+        (self.description.revision < ProtocolRevision::V0_7).then(|| {
             Problem::failed(
                 &self.destination,
                 format!("{feature} needs sidecar 0.7.0 or later, but the host runs 0.6.0"),
@@ -105,7 +105,7 @@ impl Host {
     }
 
     /// The inputs of the services that this run deploys on the host.
-    pub(crate) fn inputs(&self, options: &UpOptions) -> impl Iterator<Item = &Input> {
+    pub(crate) fn inputs(&self, options: &UpOptions) -> impl Iterator<Item = &MountInput> {
         let is_deployed = |name: &str| {
             self.service(name).is_some_and(|service| {
                 service.is_local && (service.is_job || options.includes(name))
@@ -125,9 +125,9 @@ impl Host {
             .map(|(_, action)| *action)
     }
 
-    pub(super) fn data(&self, name: &str) -> Data {
+    pub(super) fn data(&self, name: &str) -> DataState {
         self.service(name)
-            .map_or(Data::None, |service| service.data)
+            .map_or(DataState::None, |service| service.data)
     }
 
     /// The volumes and directories of a service.
@@ -138,7 +138,7 @@ impl Host {
 
     /// The services that leave this host in this run. Services removed from the project are
     /// orphans, and not included.
-    pub fn leaving(&self) -> impl Iterator<Item = &String> {
+    pub fn leaving_services(&self) -> impl Iterator<Item = &String> {
         self.description
             .services
             .iter()
@@ -158,6 +158,6 @@ pub(super) fn services(hosts: &[Host]) -> Vec<&Service> {
     all
 }
 
-pub(super) fn has(names: &[String], name: &str) -> bool {
+pub(super) fn contains_name(names: &[String], name: &str) -> bool {
     names.iter().any(|other| other == name)
 }

@@ -2,15 +2,15 @@
 //!
 //! The data rule covers the mounts in which services store data. This module covers all others.
 
-use compose::rules::{Data, FailedCheck};
+use compose::rules::{DataState, FailedCheck};
 use problem::{Error, Problem};
 
 use super::{
-    facts::{Host, UpOptions, has},
+    facts::{Host, UpOptions, contains_name},
     mounts::writers,
-    moves::{self, Location, Move, Storage, Transfer, lack_of_room},
+    moves::{self, Location, Move, Storage, Transfer, describe_space_shortage},
 };
-use crate::messages::{Access, DataMount, HostFiles, Input};
+use crate::messages::{Access, DataMount, HostFiles, MountInput};
 
 const PART: &str = "files";
 
@@ -23,17 +23,17 @@ pub struct InputCopy {
 }
 
 /// An input of a service on the host that is to run it, and on a host that has files for it now.
-struct Pair<'a> {
+struct InputPair<'a> {
     hosts: &'a [Host],
     from: usize,
     to: usize,
-    old: &'a Input,
-    new: &'a Input,
+    old: &'a MountInput,
+    new: &'a MountInput,
     /// Another service that writes these files, so that a copy would become outdated.
     writer: Option<&'a str>,
 }
 
-enum Need {
+enum InputAction {
     Copy,
     /// The service may write to the file, so it stops first.
     Move,
@@ -42,7 +42,11 @@ enum Need {
 
 /// Finds another host where the service has files for this input that did not come from the
 /// checkout.
-pub(crate) fn origin<'a>(hosts: &'a [Host], to: usize, new: &Input) -> Option<(usize, &'a Input)> {
+pub(crate) fn find_origin<'a>(
+    hosts: &'a [Host],
+    to: usize,
+    new: &MountInput,
+) -> Option<(usize, &'a MountInput)> {
     let all = hosts.iter().enumerate().filter(|(from, _)| *from != to);
     let mut all =
         all.flat_map(|(from, host)| host.report.inputs.iter().map(move |old| (from, old)));
@@ -52,7 +56,7 @@ pub(crate) fn origin<'a>(hosts: &'a [Host], to: usize, new: &Input) -> Option<(u
         old.is_in_use
             && old.access != Access::Data
             && (&old.mount.service, &old.mount.target) == (&new.mount.service, &new.mount.target)
-            && (old.original().is_some() || has_volume)
+            && (old.host_owned_source().is_some() || has_volume)
     })
 }
 
@@ -70,33 +74,35 @@ pub(super) fn plan(
         for new in host.inputs(options) {
             let name = &new.mount.service;
             let writers = writers(hosts, new);
-            let carrier = moves
-                .iter_mut()
-                .find(|planned| writers.iter().any(|writer| has(&planned.services, writer)));
+            let carrier = moves.iter_mut().find(|planned| {
+                writers
+                    .iter()
+                    .any(|writer| contains_name(&planned.services, writer))
+            });
             match carrier {
                 Some(planned) if planned.to == to => {
                     planned.readers.push(name.clone());
                     if options.deploy.move_data && !planned.services.contains(name) {
-                        failed.extend(replaced_under_reader(host, new).map(Into::into));
+                        failed.extend(running_reader_warning(host, new).map(Into::into));
                     }
                     continue;
                 }
                 Some(planned) if planned.from == to => {
-                    failed.extend(left_behind(hosts, planned, new).map(Into::into));
+                    failed.extend(left_behind_warning(hosts, planned, new).map(Into::into));
                 }
                 _ => {}
             }
-            let Some((from, old)) = origin(hosts, to, new) else {
+            let Some((from, old)) = find_origin(hosts, to, new) else {
                 continue;
             };
             // A service with `data: false` brings no files to this host, so the reader still needs a copy.
             let is_disposable =
-                |writer: &str| host.will_run(writer) && host.data(writer) == Data::None;
+                |writer: &str| host.will_run(writer) && host.data(writer) == DataState::None;
             let writer = writers
                 .into_iter()
                 .filter(|writer| writer != name && !is_disposable(writer))
                 .max_by_key(|writer| host.will_run(writer));
-            let pair = Pair {
+            let pair = InputPair {
                 hosts,
                 from,
                 to,
@@ -106,23 +112,25 @@ pub(super) fn plan(
             };
             let is_moving = moves.iter().any(|planned| planned.services.contains(name));
             let has_local_writer = writer.is_some_and(|writer| host.will_run(writer));
-            match pair.need(storage) {
+            match pair.required_action(storage) {
                 None => {}
                 // A move takes every writable file of its services along.
                 Some(_) if is_moving && old.access == Access::Config => {}
-                Some(Need::Move) if options.deploy.move_data => {
+                Some(InputAction::Move) if options.deploy.move_data => {
                     moves::add(moves, hosts, name, from, to);
                 }
-                Some(Need::Copy) if options.deploy.move_data => {
+                Some(InputAction::Copy) if options.deploy.move_data => {
                     if old.is_written || (writer.is_some() && !has_local_writer) {
-                        failed.push(pair.separate_copy().into());
+                        failed.push(pair.separate_copy_warning().into());
                     }
                     copies.push(pair.copy());
                 }
                 // The writer runs on this host too, so the data rule decides which files are here.
                 Some(_) if has_local_writer => {}
-                Some(Need::Warning(relation)) => failed.push(pair.warning(relation).into()),
-                Some(Need::Copy | Need::Move) => failed.push(pair.refusal(options).into()),
+                Some(InputAction::Warning(relation)) => failed.push(pair.warning(relation).into()),
+                Some(InputAction::Copy | InputAction::Move) => {
+                    failed.push(pair.missing_input_error(options).into());
+                }
             }
         }
     }
@@ -131,7 +139,7 @@ pub(super) fn plan(
 
 /// Warns if a reader is already running on the new host: its container keeps the directory that it
 /// mounted, even after a move replaces it.
-fn replaced_under_reader(host: &Host, input: &Input) -> Option<Problem> {
+fn running_reader_warning(host: &Host, input: &MountInput) -> Option<Problem> {
     let name = &input.mount.service;
     let is_running = host
         .description
@@ -142,7 +150,7 @@ fn replaced_under_reader(host: &Host, input: &Input) -> Option<Problem> {
         let what = format!(
             "{name} already runs on {}, and sees the moved {} only in a new container",
             host.destination,
-            input.title()
+            input.display_name()
         );
         Problem::warning(PART, what).fix(format!(
             "after the move, deploy again with --recreate {name}"
@@ -151,8 +159,8 @@ fn replaced_under_reader(host: &Host, input: &Input) -> Option<Problem> {
 }
 
 /// Warns of a service that stays on its host, while the data that it reads moves away.
-fn left_behind(hosts: &[Host], planned: &Move, input: &Input) -> Option<Problem> {
-    if input.is_sent && input.original().is_none() {
+fn left_behind_warning(hosts: &[Host], planned: &Move, input: &MountInput) -> Option<Problem> {
+    if input.is_sent && input.host_owned_source().is_none() {
         return None;
     }
     let name = &input.mount.service;
@@ -162,22 +170,22 @@ fn left_behind(hosts: &[Host], planned: &Move, input: &Input) -> Option<Problem>
         PART,
         format!(
             "{name} keeps reading the old copy of {} on {from}",
-            input.title()
+            input.display_name()
         ),
     );
     Some(
         problem
             .because(format!("the data moves to {to} with {writers}"))
-            .fix(same_host(name, &writers)),
+            .fix(same_host_advice(name, &writers)),
     )
 }
 
-fn same_host(reader: &str, writer: &str) -> String {
+fn same_host_advice(reader: &str, writer: &str) -> String {
     format!("list {reader} and {writer} under the same host in sidecar.yaml")
 }
 
-impl Pair<'_> {
-    fn need(&self, storage: &mut dyn Storage) -> Option<Need> {
+impl InputPair<'_> {
+    fn required_action(&self, storage: &mut dyn Storage) -> Option<InputAction> {
         let (old, new) = (self.old, self.new);
         let runs = |host: &Host| host.will_run(&new.mount.service);
         let is_handed_over = !runs(&self.hosts[self.from])
@@ -191,21 +199,21 @@ impl Pair<'_> {
         Some(match new.host_files {
             HostFiles::Unknown => return None,
             HostFiles::None if new.is_in_use && new.is_sent => return None,
-            HostFiles::None if new.is_in_use => Need::Warning("is empty, unlike the one"),
+            HostFiles::None if new.is_in_use => InputAction::Warning("is empty, unlike the one"),
             // If the checkout also provides files, the host's extra files may be mere leftovers.
             HostFiles::None if new.is_sent && !old.is_written => {
-                Need::Warning("lacks the untracked files that it has")
+                InputAction::Warning("lacks the untracked files that it has")
             }
-            HostFiles::None if may_move => Need::Move,
-            HostFiles::None => Need::Copy,
+            HostFiles::None if may_move => InputAction::Move,
+            HostFiles::None => InputAction::Copy,
             HostFiles::Some(_) if new.is_in_use && !is_handed_over => return None,
             HostFiles::Some(_) => match self.are_equal(storage) {
                 Some(true) => return None,
-                Some(false) if may_move && old.is_written => Need::Move,
-                Some(false) => Need::Warning("differs from the one"),
-                None => {
-                    Need::Warning("may be outdated, because it cannot be compared with the one")
-                }
+                Some(false) if may_move && old.is_written => InputAction::Move,
+                Some(false) => InputAction::Warning("differs from the one"),
+                None => InputAction::Warning(
+                    "may be outdated, because it cannot be compared with the one",
+                ),
             },
         })
     }
@@ -233,7 +241,7 @@ impl Pair<'_> {
         let source = DataMount {
             source: self
                 .old
-                .original()
+                .host_owned_source()
                 .unwrap_or(&self.old.mount.source)
                 .clone(),
             ..self.old.mount.clone()
@@ -253,11 +261,11 @@ impl Pair<'_> {
         [self.from, self.to].map(|host| &*self.hosts[host].destination)
     }
 
-    fn refusal(&self, options: &UpOptions) -> Problem {
+    fn missing_input_error(&self, options: &UpOptions) -> Problem {
         let ([from, to], name) = (self.hosts(), &self.new.mount.service);
         let what = format!(
             "{name} would start on {to} without the content of {}",
-            self.new.title()
+            self.new.display_name()
         );
         let copy = format!(
             "to copy it, {}",
@@ -266,7 +274,7 @@ impl Pair<'_> {
         let (cause, fix) = match self.writer {
             Some(writer) => (
                 format!("{writer} writes to it on another host"),
-                same_host(name, writer),
+                same_host_advice(name, writer),
             ),
             None if self.old.is_written => (
                 format!("it was modified on {from}, so it may be data"),
@@ -282,16 +290,16 @@ impl Pair<'_> {
         let ([from, to], name) = (self.hosts(), &self.new.mount.service);
         let what = format!(
             "{}, which {name} mounts on {to}, {relation} on {from}",
-            self.new.title()
+            self.new.display_name()
         );
         let fix = match self.writer {
-            Some(writer) => same_host(name, writer),
+            Some(writer) => same_host_advice(name, writer),
             None => format!("copy them from {from}"),
         };
         Problem::warning(PART, what).fix(format!("if {name} needs the same files, {fix}"))
     }
 
-    fn separate_copy(&self) -> Problem {
+    fn separate_copy_warning(&self) -> Problem {
         let name = &self.new.mount.service;
         let warning = self.warning("becomes a separate copy of the one");
         match self.writer {
@@ -355,7 +363,9 @@ pub(crate) fn preflight(
                         hosts[to].destination
                     )),
             );
-        } else if let Some(cause) = lack_of_room(&target.source, existing.free_bytes, needed) {
+        } else if let Some(cause) =
+            describe_space_shortage(&target.source, existing.free_bytes, needed)
+        {
             errors.push(
                 error
                     .because(cause)

@@ -6,14 +6,14 @@ use super::facts::Host;
 
 /// Which host invites and which hosts join. Hosts are identified by index.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Joining {
+pub struct JoinPlan {
     /// The host that creates the invitation, or `None` if all hosts are already in a cluster with a
     /// key. Inviting also gives a lone host a key.
     pub inviter: Option<usize>,
     pub joiners: Vec<usize>,
 }
 
-pub fn plan(hosts: &[Host], problems: &mut Vec<Problem>) -> Joining {
+pub fn plan(hosts: &[Host], problems: &mut Vec<Problem>) -> JoinPlan {
     let is_alone = |host: &Host| host.description.members.len() <= 1;
     // Prefer an established host as the inviter: joining restarts the agent, and ends its guests'
     // invitations.
@@ -26,7 +26,7 @@ pub fn plan(hosts: &[Host], problems: &mut Vec<Problem>) -> Joining {
     };
     let Some((position, first)) = hosts.iter().enumerate().min_by_key(|(_, host)| rank(host))
     else {
-        return Joining::default();
+        return JoinPlan::default();
     };
     let mut joiners = Vec::new();
     for (index, host) in hosts.iter().enumerate() {
@@ -64,7 +64,7 @@ pub fn plan(hosts: &[Host], problems: &mut Vec<Problem>) -> Joining {
         }
     }
     let invites = !joiners.is_empty() || !first.description.has_key;
-    Joining {
+    JoinPlan {
         inviter: invites.then_some(position),
         joiners,
     }

@@ -24,7 +24,7 @@ pub mod versions;
 
 pub use self::{
     facts::{Host, UpOptions},
-    membership::Joining,
+    membership::JoinPlan,
     moves::Move,
     schedule::RunStep,
 };

@@ -6,25 +6,25 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use compose::rules::{Data, FailedCheck, HostFacts};
+use compose::rules::{DataState, FailedCheck, HostFacts};
 
 use super::{
-    facts::{Host, has},
+    facts::{Host, contains_name},
     moves::{Location, Storage, counterpart},
 };
-use crate::messages::{Access, Input};
+use crate::messages::{Access, MountInput};
 
 pub(super) struct Mounts<'a> {
     pub(super) hosts: &'a [Host],
     /// The class for each host index and service name.
-    classes: BTreeMap<(usize, &'a str), Class>,
+    classes: BTreeMap<(usize, &'a str), MountClass>,
 }
 
 /// What the data mounts of a service are on one host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Class {
+enum MountClass {
     /// The host's own classification is correct.
-    AsReported(Data),
+    AsReported(DataState),
     /// The host lacks a configuration file that is mounted without `:ro`, and mistakes the path for
     /// a data directory.
     MissingFile,
@@ -39,11 +39,15 @@ impl<'a> Mounts<'a> {
             for service in &host.report.services {
                 let name = service.name.as_str();
                 let class = match service.data {
-                    Data::Declared if hosts.iter().any(|other| has_only_config(other, name)) => {
-                        Class::MissingFile
+                    DataState::Declared
+                        if hosts.iter().any(|other| has_only_config(other, name)) =>
+                    {
+                        MountClass::MissingFile
                     }
-                    Data::Here if sees_home(hosts, index, name, storage) => Class::SharedStorage,
-                    data => Class::AsReported(data),
+                    DataState::Here if shares_storage_with_home(hosts, index, name, storage) => {
+                        MountClass::SharedStorage
+                    }
+                    data => MountClass::AsReported(data),
                 };
                 classes.insert((index, name), class);
             }
@@ -51,25 +55,27 @@ impl<'a> Mounts<'a> {
         Self { hosts, classes }
     }
 
-    fn class(&self, host: usize, name: &str) -> Class {
+    fn class(&self, host: usize, name: &str) -> MountClass {
         self.classes
             .get(&(host, name))
             .copied()
-            .unwrap_or(Class::AsReported(Data::None))
+            .unwrap_or(MountClass::AsReported(DataState::None))
     }
 
-    pub(super) fn data(&self, host: usize, name: &str) -> Data {
+    pub(super) fn data(&self, host: usize, name: &str) -> DataState {
         match self.class(host, name) {
-            Class::AsReported(data) => data,
-            Class::MissingFile => Data::None,
-            Class::SharedStorage => Data::Declared,
+            MountClass::AsReported(data) => data,
+            MountClass::MissingFile => DataState::None,
+            MountClass::SharedStorage => DataState::Declared,
         }
     }
 
     /// The failed checks of a host, without those about data that does not exist.
     pub(super) fn failed_checks(&self, host: usize) -> impl Iterator<Item = &FailedCheck> {
         let reported = self.hosts[host].report.failed_checks.iter();
-        reported.filter(move |check| self.class(host, &check.problem.subject) != Class::MissingFile)
+        reported.filter(move |check| {
+            self.class(host, &check.problem.subject) != MountClass::MissingFile
+        })
     }
 
     /// The input of the data rule, for each host.
@@ -77,14 +83,14 @@ impl<'a> Mounts<'a> {
         let is_risk = |check: &&FailedCheck| check.is_about_data() && check.problem.subject == name;
         Vec::from_iter(self.hosts.iter().enumerate().map(|(index, host)| {
             HostFacts {
-                title: &host.destination,
+                display_name: &host.destination,
                 member: &host.description.name,
                 data: self.data(index, name),
                 home: host
                     .service(name)
                     .and_then(|service| service.home.as_deref()),
-                is_placed: has(&host.description.services, name),
-                is_target: has(&host.listed, name),
+                is_placed: contains_name(&host.description.services, name),
+                is_target: contains_name(&host.listed, name),
                 risks: self.failed_checks(index).filter(is_risk).cloned().collect(),
             }
         }))
@@ -93,19 +99,25 @@ impl<'a> Mounts<'a> {
 
 /// Whether a host runs a service without data, and has a file for one of its writable mounts.
 fn has_only_config(host: &Host, name: &str) -> bool {
-    host.data(name) == Data::None
+    host.data(name) == DataState::None
         && host.report.inputs.iter().any(|input| {
             input.mount.service == name
                 && input.is_in_use
                 && input.access == Access::Config
-                && input.original().is_some()
+                && input.host_owned_source().is_some()
         })
 }
 
 /// Whether all data that a host has for a service is shared with the one host that runs it.
-fn sees_home(hosts: &[Host], host: usize, name: &str, storage: &mut dyn Storage) -> bool {
+fn shares_storage_with_home(
+    hosts: &[Host],
+    host: usize,
+    name: &str,
+    storage: &mut dyn Storage,
+) -> bool {
     let runs_on_data = |other: &usize| {
-        hosts[*other].data(name) == Data::Here && has(&hosts[*other].description.services, name)
+        hosts[*other].data(name) == DataState::Here
+            && contains_name(&hosts[*other].description.services, name)
     };
     let [home] = Vec::from_iter((0..hosts.len()).filter(runs_on_data))[..] else {
         return false;
@@ -121,7 +133,7 @@ fn sees_home(hosts: &[Host], host: usize, name: &str, storage: &mut dyn Storage)
 }
 
 /// The services with a data directory that contains an input, as `./storage` contains `./storage/public`.
-pub(super) fn writers<'a>(hosts: &'a [Host], input: &Input) -> Vec<&'a str> {
+pub(super) fn writers<'a>(hosts: &'a [Host], input: &MountInput) -> Vec<&'a str> {
     let mut writers = Vec::new();
     for host in hosts {
         for outer in host

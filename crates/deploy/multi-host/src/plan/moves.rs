@@ -5,12 +5,12 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use compose::rules::{Advice, FailedCheck, data::redirected_by_image};
+use compose::rules::{FailedCheck, FixWording, data::redirected_by_image};
 use jiff::Timestamp;
-use problem::{Error, Problem, shell_word};
+use problem::{Error, Problem, shell_quote};
 
 use super::facts::Host;
-use crate::messages::{DataMount, Digest, Extent};
+use crate::messages::{DataMount, DiskUsage, MountDigest};
 
 /// Services whose data goes from one host to another. They share files or a namespace, so they stop together.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -42,20 +42,22 @@ pub struct Location<'a> {
 
 /// Queries to the hosts about their files.
 pub trait Storage {
-    fn measure(&mut self, location: Location<'_>) -> Result<Extent, Error>;
+    fn measure(&mut self, location: Location<'_>) -> Result<DiskUsage, Error>;
     /// Whether both locations are the same storage, as with NFS; `None` if the hosts cannot tell.
     fn is_shared(&mut self, source: Location<'_>, target: Location<'_>) -> Option<bool>;
 
     /// Checksums the files at a location. Returns `None` if the host cannot read them, or is too
     /// old for this request.
-    fn digest(&mut self, location: Location<'_>) -> Option<Digest>;
+    fn digest(&mut self, location: Location<'_>) -> Option<MountDigest>;
 }
 
 /// Adds the move of a service, merged with the moves of the services that share something with it.
 pub(super) fn add(moves: &mut Vec<Move>, hosts: &[Host], name: &str, from: usize, to: usize) {
     let host = &hosts[from];
     let overlap = |one: &DataMount, other: &DataMount| {
-        within(one, other).or_else(|| within(other, one)).is_some()
+        relative_source(one, other)
+            .or_else(|| relative_source(other, one))
+            .is_some()
     };
     let is_related = |other: &String| {
         host.service(name)
@@ -105,7 +107,7 @@ pub fn preflight(
             });
         preflight
             .problems
-            .extend(outdated.into_iter().flatten().map(Problem::demoted));
+            .extend(outdated.into_iter().flatten().map(Problem::into_warning));
 
         for name in planned
             .services
@@ -217,19 +219,19 @@ impl Preflight<'_> {
         if existing.has_data {
             let problem = refusal(format!(
                 "{path} already contains data on {new} ({old}, in use: {}; {new}: {})",
-                summary(&original),
-                summary(&existing)
+                describe_usage(&original),
+                describe_usage(&existing)
             ));
             self.problems
                 .push(offer_both_copies(problem, old, new, &existing, is_shared));
-        } else if let Some(cause) = lack_of_room(path, existing.free_bytes, *needed) {
+        } else if let Some(cause) = describe_space_shortage(path, existing.free_bytes, *needed) {
             self.problems
                 .push(refusal(cause).fix(format!("free up disk space on {new}")));
         } else if let Some(backup) = &existing.backup {
             let shortage = backup.free_bytes.and_then(|free| {
                 let needed = self.backup_bytes.entry(planned.to).or_default();
                 *needed += existing.used_bytes;
-                lack_of_room(&backup.path, free, *needed)
+                describe_space_shortage(&backup.path, free, *needed)
             });
             self.problems.push(match shortage {
                 Some(cause) => refusal(cause).fix(format!("free up disk space on {new}")),
@@ -242,7 +244,7 @@ impl Preflight<'_> {
                 )
                 .because(format!(
                     "{name} may have written to it before its last move was rolled back ({})",
-                    summary(&existing)
+                    describe_usage(&existing)
                 )),
             });
         }
@@ -255,12 +257,12 @@ impl Preflight<'_> {
     }
 }
 
-pub(super) fn lack_of_room(path: &str, free: u64, needed: u64) -> Option<String> {
+pub(super) fn describe_space_shortage(path: &str, free: u64, needed: u64) -> Option<String> {
     (free < needed).then(|| {
         format!(
             "the copy needs {}, but the disk of {path} has only {} free",
-            size(needed),
-            size(free)
+            format_size(needed),
+            format_size(free)
         )
     })
 }
@@ -269,7 +271,7 @@ fn offer_both_copies(
     problem: Problem,
     old: &str,
     new: &str,
-    existing: &Extent,
+    existing: &DiskUsage,
     is_shared: Option<bool>,
 ) -> Problem {
     let doubt = if is_shared.is_none() {
@@ -286,7 +288,7 @@ fn offer_both_copies(
         ))
         .run(
             command
-                .map(|command| format!("ssh {} {}", shell_word(new), shell_word(command)))
+                .map(|command| format!("ssh {} {}", shell_quote(new), shell_quote(command)))
                 .unwrap_or_default(),
         )
 }
@@ -294,13 +296,13 @@ fn offer_both_copies(
 impl Transfer {
     /// Whether this transfer also carries another mount: the same one, or one nested in it.
     pub(super) fn covers(&self, source: &DataMount, target: &DataMount) -> bool {
-        let nested = within(&self.target, target);
+        let nested = relative_source(&self.target, target);
         self.target.source == target.source
-            || (nested.is_some() && nested == within(&self.source, source))
+            || (nested.is_some() && nested == relative_source(&self.source, source))
     }
 }
 
-fn within<'a>(outer: &DataMount, inner: &'a DataMount) -> Option<&'a Path> {
+fn relative_source<'a>(outer: &DataMount, inner: &'a DataMount) -> Option<&'a Path> {
     Path::new(&inner.source).strip_prefix(&outer.source).ok()
 }
 
@@ -350,7 +352,7 @@ pub fn image_warnings(planned: &Move, hosts: &[Host]) -> Vec<Problem> {
 }
 
 /// Refuses a move if the container on the new host would look for the data at another path.
-pub fn redirections(planned: &Move, hosts: &[Host]) -> Vec<FailedCheck> {
+pub fn check_data_paths(planned: &Move, hosts: &[Host]) -> Vec<FailedCheck> {
     let check = |Transfer { source, .. }: &Transfer| {
         let [old, new] = [planned.from, planned.to]
             .map(|host| hosts[host].work.data_variables.get(&source.service));
@@ -359,25 +361,25 @@ pub fn redirections(planned: &Move, hosts: &[Host]) -> Vec<FailedCheck> {
             let is_redirected =
                 Path::new(old).starts_with(&source.target) && Path::new(old) != Path::new(new);
             is_redirected
-                .then(|| redirected_by_image(&source.service, variable, old, new, Advice::Move))
+                .then(|| redirected_by_image(&source.service, variable, old, new, FixWording::Move))
         })
     };
     planned.transfers.iter().filter_map(check).collect()
 }
 
-pub(super) fn summary(extent: &Extent) -> String {
+pub(super) fn describe_usage(extent: &DiskUsage) -> String {
     match extent
         .last_write
         .and_then(|seconds| Timestamp::from_second(seconds).ok())
     {
-        Some(time) => format!("{}, last written {time}", size(extent.used_bytes)),
-        None if extent.has_data => size(extent.used_bytes),
+        Some(time) => format!("{}, last written {time}", format_size(extent.used_bytes)),
+        None if extent.has_data => format_size(extent.used_bytes),
         None => "empty".to_owned(),
     }
 }
 
 /// Formats a size in decimal units, as Docker does.
-pub fn size(bytes: u64) -> String {
+pub fn format_size(bytes: u64) -> String {
     let (unit, name) = match bytes {
         ..1_000_000 => (1e3, "kB"),
         1_000_000..1_000_000_000 => (1e6, "MB"),

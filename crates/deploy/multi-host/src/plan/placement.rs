@@ -2,19 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use compose::rules::Data;
+use compose::rules::DataState;
 use problem::Problem;
-use sys::text::{some_of, suggest::similar};
+use sys::text::{format_list, suggest::similar};
 
 use super::facts::{Host, UpOptions, services};
 use crate::{
     messages::HostFile,
-    project::{Settings, settings::unknown},
+    project::{Settings, settings::unknown_name_message},
 };
 
 /// Sets each host's placement. A service stays where it is if the run names specific services, or
 /// if all its new hosts are skipped.
-pub fn choose(hosts: &mut [Host], settings: &Settings, options: &UpOptions) {
+pub fn assign_placements(hosts: &mut [Host], settings: &Settings, options: &UpOptions) {
     let reached: Vec<_> = hosts.iter().flat_map(|host| host.listed.clone()).collect();
     let stays = |name: &&String| {
         !options.services.is_empty() || (settings.is_placed(name) && !reached.contains(name))
@@ -30,7 +30,11 @@ pub fn choose(hosts: &mut [Host], settings: &Settings, options: &UpOptions) {
 
 /// Fails if the services already run under another project name. A project named after its
 /// directory would start a second time, without its data, from a clone with a different name.
-pub fn renamed_project(hosts: &[Host], project: &str, settings: &Settings) -> Option<Problem> {
+pub fn check_renamed_project(
+    hosts: &[Host],
+    project: &str,
+    settings: &Settings,
+) -> Option<Problem> {
     let containers = || hosts.iter().flat_map(|host| &host.description.containers);
     if containers().any(|container| container.project == project) {
         return None;
@@ -54,7 +58,7 @@ pub fn renamed_project(hosts: &[Host], project: &str, settings: &Settings) -> Op
     );
     Some(problem.fix(format!(
         "if it is the same project, add `name: {other}` to {}; otherwise add `name: {project}`",
-        settings.title
+        settings.file_name
     )))
 }
 
@@ -72,7 +76,10 @@ pub fn check_names(hosts: &[Host], settings: &Settings, options: &UpOptions) -> 
         .chain(&options.deploy.recreate)
         .filter(|name| !known.contains(&name.as_str()))
     {
-        errors.push(Problem::failed("up", unknown("service", name, &known)));
+        errors.push(Problem::failed(
+            "up",
+            unknown_name_message("service", name, &known),
+        ));
     }
     let unassigned = Vec::from_iter(all.iter().filter(|service| {
         let is_wanted = service.is_active || options.services.contains(&service.name);
@@ -107,7 +114,7 @@ pub fn check_names(hosts: &[Host], settings: &Settings, options: &UpOptions) -> 
         );
         errors.push(problem.fix(format!(
             "list it under a host in {}, or give it a Compose profile if it should not run",
-            settings.title
+            settings.file_name
         )));
     }
     errors
@@ -192,7 +199,7 @@ pub fn compare_files(hosts: &[Host]) -> Vec<Problem> {
 }
 
 /// Reports the members that run the project, and that this run does not reach.
-pub fn unlisted(hosts: &[Host], project: &str) -> Option<Problem> {
+pub fn unlisted_hosts_warning(hosts: &[Host], project: &str) -> Option<Problem> {
     let mut names = Vec::new();
     for name in hosts.iter().flat_map(|host| &host.report.other_hosts) {
         if !names.contains(&name) && hosts.iter().all(|host| host.description.name != *name) {
@@ -203,7 +210,7 @@ pub fn unlisted(hosts: &[Host], project: &str) -> Option<Problem> {
         "hosts",
         format!(
             "{project} also runs on {}, which is not updated by this deploy and may still get traffic",
-            some_of(&names)
+            format_list(&names)
         ),
     );
     (!names.is_empty()).then(|| {
@@ -216,7 +223,7 @@ pub fn unlisted(hosts: &[Host], project: &str) -> Option<Problem> {
 
 /// Reports stateful services that would start empty. Hosts that never joined the old server mistake
 /// its replacement for a first deploy, so only the flags show that the user expects data.
-pub fn empty_starts(hosts: &[Host], options: &UpOptions) -> Vec<Problem> {
+pub fn check_empty_starts(hosts: &[Host], options: &UpOptions) -> Vec<Problem> {
     let is_new =
         |host: &Host| host.description.members.len() <= 1 && host.description.services.is_empty();
     if !hosts.iter().all(is_new) || (options.skip.is_empty() && !options.deploy.move_data) {
@@ -225,7 +232,7 @@ pub fn empty_starts(hosts: &[Host], options: &UpOptions) -> Vec<Problem> {
     let empty_start = |name: &String| {
         let target = hosts
             .iter()
-            .find(|host| host.placement.contains(name) && host.data(name) == Data::Declared)?;
+            .find(|host| host.placement.contains(name) && host.data(name) == DataState::Declared)?;
         let what = format!("{name} would start empty on {}", target.destination);
         let problem = Problem::failed("data", what)
             .because("none of the hosts in this run has its data")
@@ -236,12 +243,12 @@ pub fn empty_starts(hosts: &[Host], options: &UpOptions) -> Vec<Problem> {
         Some(if options.deploy.move_data && !options.skip.is_empty() {
             problem
         } else {
-            problem.demoted()
+            problem.into_warning()
         })
     };
     let names = services(hosts).into_iter().map(|service| &service.name);
     names
-        .filter(|name| hosts.iter().all(|host| host.data(name) != Data::Here))
+        .filter(|name| hosts.iter().all(|host| host.data(name) != DataState::Here))
         .filter_map(empty_start)
         .collect()
 }

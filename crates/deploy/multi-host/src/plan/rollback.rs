@@ -17,7 +17,7 @@ pub struct FailedRun<'a> {
 
 impl<'a> FailedRun<'a> {
     /// The completed moves with a service that has not passed its health check, the latest first.
-    pub fn unconfirmed(&self, hosts: &[Host]) -> Vec<&'a Move> {
+    pub fn unconfirmed_moves(&self, hosts: &[Host]) -> Vec<&'a Move> {
         let has_passed = |host: usize, name: &String| {
             let mut stages = self
                 .completed
@@ -40,7 +40,7 @@ impl<'a> FailedRun<'a> {
 
     /// Returns the stage that restores a host's services and stand-ins after the `reverted` moves,
     /// or `None` if nothing has to change.
-    pub fn repair(&self, hosts: &[Host], host: usize, reverted: &[&Move]) -> Option<Stage> {
+    pub fn repair_stage(&self, hosts: &[Host], host: usize, reverted: &[&Move]) -> Option<Stage> {
         let mut steps = self.completed.iter().chain(self.failed).rev();
         let last = steps.find_map(|step| step.stage_for(host));
         let applied = BTreeSet::from_iter(

@@ -1,4 +1,4 @@
-//! Schedules the stages of a deploy across hosts. [`Graph::next`] decides the order of the
+//! Schedules the stages of a deploy across hosts. [`DependencyGraph::next`] decides the order of the
 //! services.
 //!
 //! A running service is replaced on one host at a time. A service that runs nowhere starts on all
@@ -15,15 +15,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use compose::{
     options::{Stage, StageKind},
-    rules::{Action, Calls, Data, Graph, Pending},
+    rules::{Action, CallOrdering, DataState, DependencyGraph, PendingWork},
 };
 
 use super::{
-    facts::{Host, UpOptions, has, services},
+    facts::{Host, UpOptions, contains_name, services},
     inputs::InputCopy,
     moves::Move,
 };
-use crate::messages::{Revision, Service};
+use crate::messages::{ProtocolRevision, Service};
 
 #[derive(Debug, Clone)]
 pub enum RunStep {
@@ -55,7 +55,7 @@ struct Assignment<'a> {
 
 struct Scheduler<'a> {
     hosts: &'a [Host],
-    graph: Graph<'a>,
+    graph: DependencyGraph<'a>,
     moves: &'a [Move],
     open_moves: Vec<&'a Move>,
     /// The moves whose services start and are checked before any other work.
@@ -101,7 +101,7 @@ pub fn steps(hosts: &[Host], moves: &[Move], options: &UpOptions) -> Vec<RunStep
 }
 
 /// The services that `sidecar down` removes, in groups that stop together. Callers come before their callees, on whichever hosts they run.
-pub fn teardown(hosts: &[Host]) -> Vec<Vec<String>> {
+pub fn teardown_order(hosts: &[Host]) -> Vec<Vec<String>> {
     let services = || hosts.iter().flat_map(|host| &host.teardown.dependencies);
     let graph = graph(services());
     // Nothing depends on an orphan.
@@ -124,13 +124,13 @@ pub fn teardown(hosts: &[Host]) -> Vec<Vec<String>> {
     groups
 }
 
-fn graph<'a>(services: impl IntoIterator<Item = &'a Service>) -> Graph<'a> {
+fn graph<'a>(services: impl IntoIterator<Item = &'a Service>) -> DependencyGraph<'a> {
     let services = BTreeMap::from_iter(services.into_iter().map(|one| (&*one.name, one)));
-    Graph::new(
+    DependencyGraph::new(
         &Vec::from_iter(services.keys().copied()),
-        |name, other| has(&services[name].depends_on, other),
-        |name, other| has(&services[name].calls, other),
-        Calls::Binding,
+        |name, other| contains_name(&services[name].depends_on, other),
+        |name, other| contains_name(&services[name].calls, other),
+        CallOrdering::Binding,
     )
 }
 
@@ -156,7 +156,7 @@ impl<'a> Scheduler<'a> {
             for host in self.hosts_of_job(job) {
                 let is_due = has_changes
                     || self.hosts[host].action(&job.name).is_some()
-                    || has(&options.services, &job.name);
+                    || contains_name(&options.services, &job.name);
                 tasks.extend(is_due.then_some(Assignment {
                     service: job,
                     host,
@@ -177,7 +177,7 @@ impl<'a> Scheduler<'a> {
         });
         if job.shares.is_empty() {
             return able
-                .min_by_key(|host| !has(&self.hosts[*host].listed, &job.name))
+                .min_by_key(|host| !contains_name(&self.hosts[*host].listed, &job.name))
                 .into_iter()
                 .collect();
         }
@@ -185,16 +185,16 @@ impl<'a> Scheduler<'a> {
     }
 
     fn take_ready(&self, open: &mut Vec<Assignment<'a>>) -> Vec<Assignment<'a>> {
-        let pending = Vec::from_iter(open.iter().map(|task| Pending {
+        let pending = Vec::from_iter(open.iter().map(|task| PendingWork {
             service: &task.service.name,
             action: task.action,
             companions: &[],
         }));
-        let is_goal = |work: &Pending<'_>| match self.active_moves[..] {
+        let is_goal = |work: &PendingWork<'_>| match self.active_moves[..] {
             [] => work.action == Action::Run,
             _ => self.is_stopped_for_move(work.service),
         };
-        let urgent = self.graph.urgent(&pending, is_goal);
+        let urgent = self.graph.priority_services(&pending, is_goal);
         let next = self.graph.next(&pending, &urgent, |_| ());
         let mut is_next = (0..).map(|position| next.contains(&position));
         Vec::from_iter(open.extract_if(.., |_| is_next.next() == Some(true)))
@@ -231,12 +231,12 @@ impl<'a> Scheduler<'a> {
         let has_old_copy = planned
             .services
             .iter()
-            .any(|name| host.data(name) == Data::Here);
+            .any(|name| host.data(name) == DataState::Here);
         let is_prepared = self
             .steps
             .iter()
             .any(|step| step.stage_for(planned.to).is_some());
-        if host.description.revision >= Revision::V0_8 && !has_old_copy && !is_prepared {
+        if host.description.revision >= ProtocolRevision::V0_8 && !has_old_copy && !is_prepared {
             let stage = self.stage(planned.to, StageKind::Start, Vec::new());
             self.steps.push(RunStep::Release(vec![(planned.to, stage)]));
         }
@@ -245,7 +245,7 @@ impl<'a> Scheduler<'a> {
     fn is_stopped_for_move(&self, name: &str) -> bool {
         self.active_moves
             .iter()
-            .any(|active| has(&active.services, name))
+            .any(|active| contains_name(&active.services, name))
     }
 
     /// Checks the moved services once all of them have started.
@@ -266,7 +266,7 @@ impl<'a> Scheduler<'a> {
         let starts: Vec<_> = tasks
             .extract_if(.., |task| {
                 task.action == Action::Start
-                    && !self.serves(task.service)
+                    && !self.is_serving(task.service)
                     && self.due_move(&[*task]).is_none()
             })
             .collect();
@@ -301,7 +301,7 @@ impl<'a> Scheduler<'a> {
     }
 
     /// Whether a host has an instance that takes calls until the new ones do.
-    fn serves(&self, Service { name, .. }: &Service) -> bool {
+    fn is_serving(&self, Service { name, .. }: &Service) -> bool {
         let is_moved = self.moves.iter().any(|moved| moved.services.contains(name));
         let runs = |host: &Host| {
             host.description.services.contains(name)
@@ -335,8 +335,10 @@ impl<'a> Scheduler<'a> {
         let mut services = host.placement.clone();
         if kind != StageKind::Remove {
             services.extend(
-                host.leaving()
-                    .filter(|name| !matches!(host.data(name), Data::Here | Data::HandedOver))
+                host.leaving_services()
+                    .filter(|name| {
+                        !matches!(host.data(name), DataState::Here | DataState::HandedOver)
+                    })
                     .cloned(),
             );
         }

@@ -5,7 +5,7 @@ mod versions;
 
 use compose::{
     options::StageKind,
-    rules::{Action, Data, FailedCheck},
+    rules::{Action, DataState, FailedCheck},
 };
 use problem::Problem;
 use proptest::prelude::*;
@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use super::{
     Host, UpOptions,
     data::{self, DataPlan},
-    membership::{self, Joining},
+    membership::{self, JoinPlan},
     placement,
     schedule::{self, RunStep},
 };
@@ -128,7 +128,7 @@ proptest! {
             host.teardown.dependencies.clone_from(&host.report.services);
         }
         let mut running: Vec<_> = hosts.iter().flat_map(|host| &host.teardown.services).collect();
-        for group in schedule::teardown(&hosts) {
+        for group in schedule::teardown_order(&hosts) {
             for name in &group {
                 prop_assert!(running.contains(&name));
                 prop_assert!(running.iter().filter_map(|other| hosts[0].service(other)).all(|other| !other.depends_on.contains(name)));
@@ -187,9 +187,9 @@ fn with_database(listed_on: &[usize]) -> Vec<Host> {
         host.report.services.push(Service {
             name: "db".into(),
             data: if index == 0 {
-                Data::Here
+                DataState::Here
             } else {
-                Data::Declared
+                DataState::Declared
             },
             data_mounts,
             ..Service::default()
@@ -231,9 +231,9 @@ fn accepted_run_leads_callers_to_the_only_copy() {
         for (index, host) in hosts.iter_mut().enumerate() {
             let is_holder = holders.contains(&index);
             host.report.services[0].data = if is_holder {
-                Data::Here
+                DataState::Here
             } else {
-                Data::Declared
+                DataState::Declared
             };
             if is_holder && !targets.contains(&index) {
                 let problem = Problem::failed("compose", "db has data on this host");
@@ -284,7 +284,7 @@ fn project_that_is_down_does_not_leave_the_data_in_its_directory() {
         |hosts| hosts[1].description.directory = "/srv/other".into()
     ));
     assert!(!is_refused(
-        |hosts| hosts[1].report.services[0].data = Data::Here
+        |hosts| hosts[1].report.services[0].data = DataState::Here
     ));
     assert!(!is_refused(|hosts| hosts[0]
         .description
@@ -297,7 +297,7 @@ fn only_a_host_that_is_alone_joins() {
     let (mut hosts, mut problems) = (hosts(), Vec::new());
     assert_eq!(
         membership::plan(&hosts, &mut problems),
-        Joining {
+        JoinPlan {
             inviter: Some(0),
             joiners: vec![1, 2]
         }
@@ -308,7 +308,7 @@ fn only_a_host_that_is_alone_joins() {
     }
     assert_eq!(
         membership::plan(&hosts, &mut problems),
-        Joining {
+        JoinPlan {
             inviter: Some(1),
             joiners: vec![0]
         }

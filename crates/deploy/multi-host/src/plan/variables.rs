@@ -2,7 +2,7 @@
 
 use compose::files::Environment;
 use problem::Problem;
-use sys::text::at_most;
+use sys::text::format_list_up_to;
 
 use super::facts::Host;
 use crate::project::References;
@@ -14,9 +14,8 @@ pub(crate) fn check(hosts: &[Host], shell: &Environment, references: &References
     for (name, value) in &shell.0 {
         let has_stored = |host: &&Host| host.report.stored_variables.contains_key(name);
         problems.extend(match (value.as_deref(), hosts.iter().find(has_stored)) {
-            (None, Some(holder)) => {
-                disagreement(name, holder, hosts).or_else(|| unknown_path(name, references))
-            }
+            (None, Some(holder)) => stored_value_mismatch(name, holder, hosts)
+                .or_else(|| unknown_path_warning(name, references)),
             (None, None) if !references.defined_variables.contains(name) => {
                 let what = format!(
                     "{name} is not set in this shell, and no host has a value from an earlier \
@@ -28,7 +27,11 @@ pub(crate) fn check(hosts: &[Host], shell: &Environment, references: &References
                 )
             }
             // CI systems turn a missing secret into an empty value.
-            (Some(""), _) if hosts.iter().any(|host| changed(host, shell).contains(name)) => {
+            (Some(""), _)
+                if hosts
+                    .iter()
+                    .any(|host| changed_variables(host, shell).contains(name)) =>
+            {
                 let what = format!("{name} is empty in this shell, and is deployed empty");
                 Some(
                     Problem::warning(PART, what)
@@ -39,20 +42,24 @@ pub(crate) fn check(hosts: &[Host], shell: &Environment, references: &References
         });
     }
     for host in hosts {
-        problems.extend(host.own(&unset(host, shell, references)));
+        problems.extend(host.label_problems(&unset_warnings(host, shell, references)));
     }
     problems
 }
 
 /// The forwarded variables whose values are new to a host.
-pub(crate) fn changed(host: &Host, shell: &Environment) -> Vec<String> {
+pub(crate) fn changed_variables(host: &Host, shell: &Environment) -> Vec<String> {
     let mut digests = shell.digests();
     digests.retain(|name, digest| host.report.stored_variables.get(name) != Some(digest));
     digests.into_keys().collect()
 }
 
 /// The listed variables that the shell lacks, and that a host has stored.
-pub(crate) fn reused(host: &Host, shell: &Environment, references: &References) -> Vec<String> {
+pub(crate) fn reused_variables(
+    host: &Host,
+    shell: &Environment,
+    references: &References,
+) -> Vec<String> {
     let stored = shell
         .unset()
         .filter(|name| host.report.stored_variables.contains_key(*name));
@@ -65,7 +72,7 @@ pub(crate) fn reused(host: &Host, shell: &Environment, references: &References) 
 
 /// Fails if the hosts have different stored values for a variable. A new host has none, and a
 /// failed deploy may have reached only some hosts.
-fn disagreement(name: &str, holder: &Host, hosts: &[Host]) -> Option<Problem> {
+fn stored_value_mismatch(name: &str, holder: &Host, hosts: &[Host]) -> Option<Problem> {
     let stored = |host: &Host| host.report.stored_variables.get(name).copied();
     let is_used = |host: &&Host| !host.placement.is_empty() || stored(host).is_some();
     let other = hosts
@@ -86,7 +93,7 @@ fn disagreement(name: &str, holder: &Host, hosts: &[Host]) -> Option<Problem> {
 
 /// Warns if an unset variable selects a file. Stored values never leave the hosts, so this machine
 /// cannot tell which file that is.
-fn unknown_path(name: &str, references: &References) -> Option<Problem> {
+fn unknown_path_warning(name: &str, references: &References) -> Option<Problem> {
     let what = format!(
         "{name} selects an env file or secret, but is not set in this shell, so changes to that \
          file may not be uploaded"
@@ -99,7 +106,7 @@ fn unknown_path(name: &str, references: &References) -> Option<Problem> {
 
 /// Relays Compose's warnings about unset variables. In an env file, the "variable" may be the part
 /// of a password after a `$`, which must not be printed.
-fn unset(host: &Host, shell: &Environment, references: &References) -> Vec<Problem> {
+fn unset_warnings(host: &Host, shell: &Environment, references: &References) -> Vec<Problem> {
     let is_variable = |name: &&String| {
         references.used_variables.contains(*name)
             || references.profile_variables.contains_key(*name)
@@ -125,7 +132,10 @@ fn unset(host: &Host, shell: &Environment, references: &References) -> Vec<Probl
     if !names.is_empty() {
         let subject = match names[..] {
             [name] => format!("the {name} variable is"),
-            _ => format!("the variables {} are", at_most(&names, names.len())),
+            _ => format!(
+                "the variables {} are",
+                format_list_up_to(&names, names.len())
+            ),
         };
         let warning = Problem::warning(
             PART,

@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use compose::{
     files::{Environment, history::PastDeploy},
-    rules::Data,
+    rules::DataState,
 };
-use deploy_state::DIRTY;
-use problem::{Problem, shell_word};
-use sys::text::some_of;
+use deploy_state::DIRTY_SUFFIX;
+use problem::{Problem, shell_quote};
+use sys::text::format_list;
 
 use super::facts::{Host, UpOptions, services};
 use crate::messages::Service;
@@ -42,7 +42,7 @@ pub struct Rollback {
 }
 
 /// The inputs from which [`Versions`] is computed.
-pub(crate) struct Run<'a> {
+pub(crate) struct VersionInputs<'a> {
     pub(crate) hosts: &'a [Host],
     pub(crate) options: &'a UpOptions,
     pub(crate) shell: &'a Environment,
@@ -52,10 +52,10 @@ pub(crate) struct Run<'a> {
     pub(crate) is_behind: &'a dyn Fn(&str) -> bool,
 }
 
-impl<'a> Run<'a> {
+impl<'a> VersionInputs<'a> {
     pub(crate) fn versions(&self) -> Versions {
         let last = self.deploys().max_by_key(|deploy| deploy.number);
-        let mismatch = self.mismatch();
+        let mismatch = self.stale_image_warning();
         // Services excluded from the run keep their recorded values.
         let mut this_deploy = match last {
             Some(last) if !self.options.services.is_empty() => last.clone(),
@@ -97,7 +97,7 @@ impl<'a> Run<'a> {
         self.services().filter(|service| {
             self.hosts
                 .iter()
-                .any(|host| host.data(&service.name) != Data::None)
+                .any(|host| host.data(&service.name) != DataState::None)
         })
     }
 
@@ -121,7 +121,7 @@ impl<'a> Run<'a> {
         })
     }
 
-    fn mismatch(&self) -> Option<Problem> {
+    fn stale_image_warning(&self) -> Option<Problem> {
         let mut wanted = BTreeMap::new();
         let mut stale = Vec::new();
         for (name, value) in self.values() {
@@ -142,7 +142,7 @@ impl<'a> Run<'a> {
         let is_affected = |service: &&Service| {
             !is_built(service) && stale.iter().any(|(name, _)| self.uses(service, name))
         };
-        let affected = some_of(
+        let affected = format_list(
             self.services()
                 .filter(is_affected)
                 .map(|service| &service.name),
@@ -155,7 +155,7 @@ impl<'a> Run<'a> {
                 .filter(is_affected)
                 .map(|service| service.name.clone()),
         );
-        let stale = some_of(stale.iter().map(|(name, value)| format!("{name}={value}")));
+        let stale = format_list(stale.iter().map(|(name, value)| format!("{name}={value}")));
         let fill_in = if wanted.values().any(|value| *value == UNKNOWN) {
             "fill in the value for this commit, and "
         } else {
@@ -175,9 +175,10 @@ impl<'a> Run<'a> {
 
     /// The value with which this commit was last deployed, or [`UNKNOWN`] if only a later commit has one.
     fn value_of_this_commit(&self, variable: &str) -> Option<&'a str> {
-        let commit = hash(self.options.commit.as_ref()?);
+        let commit = strip_dirty_suffix(self.options.commit.as_ref()?);
         let own = self.deploys().filter(|deploy| {
-            !deploy.is_mismatched && deploy.commit.as_deref().map(hash) == Some(commit)
+            !deploy.is_mismatched
+                && deploy.commit.as_deref().map(strip_dirty_suffix) == Some(commit)
         });
         let latest = own.max_by_key(|deploy| deploy.number);
         if let Some(value) = latest.and_then(|deploy| deploy.image_variables.get(variable)) {
@@ -189,8 +190,11 @@ impl<'a> Run<'a> {
                 .iter()
                 .filter_map(|host| host.image_history.commits.get(variable)),
         );
-        (!sources.is_empty() && sources.iter().all(|source| (self.is_behind)(hash(source))))
-            .then_some(UNKNOWN)
+        (!sources.is_empty()
+            && sources
+                .iter()
+                .all(|source| (self.is_behind)(strip_dirty_suffix(source))))
+        .then_some(UNKNOWN)
     }
 
     /// Describes how to return to the last deploy. Returns `None` if there was none, or if it
@@ -227,7 +231,7 @@ impl<'a> Run<'a> {
             commit: last
                 .commit
                 .clone()
-                .filter(|commit| !commit.ends_with(DIRTY)),
+                .filter(|commit| !commit.ends_with(DIRTY_SUFFIX)),
             stateful: self
                 .stateful()
                 .filter(is_changed)
@@ -240,7 +244,7 @@ impl<'a> Run<'a> {
     fn command(&self, values: BTreeMap<&String, &str>) -> String {
         let assignments = values.into_iter().map(|(name, value)| match value {
             UNKNOWN => format!("{name}={UNKNOWN} "),
-            _ => format!("{name}={} ", shell_word(value)),
+            _ => format!("{name}={} ", shell_quote(value)),
         });
         String::from_iter(assignments) + &self.options.command
     }
@@ -257,6 +261,6 @@ pub fn downgrade_note(stateful: &[String]) -> String {
     )
 }
 
-fn hash(commit: &str) -> &str {
-    commit.trim_end_matches(DIRTY)
+fn strip_dirty_suffix(commit: &str) -> &str {
+    commit.trim_end_matches(DIRTY_SUFFIX)
 }

@@ -1,6 +1,6 @@
 //! The files that a build takes from the checkout, as far as its Dockerfile shows. Pure.
 
-use super::yaml::inside;
+use super::yaml::resolve_in_project;
 
 /// The inputs of one service's build. Paths are relative to the project directory.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub(super) fn fixed_part(context: &str, pattern: &str) -> Option<String> {
         .split('/')
         .take_while(|part| !part.contains(['*', '?', '$']));
     let fixed = Vec::from_iter(fixed).join("/");
-    inside(context, fixed.trim_start_matches('/'))
+    resolve_in_project(context, fixed.trim_start_matches('/'))
         .filter(|path| fixed == pattern || path != context)
 }
 

@@ -7,18 +7,20 @@ use std::{
 };
 
 use compose::files::{
-    Entry, Environment, Link, Manifest, OWN_DIRECTORY, at, below,
-    content::{Content, EXECUTABLE, LINK},
+    Environment, Link, Manifest, ManifestEntry, STATE_DIRECTORY,
+    content::{EXECUTABLE, FileContent, SYMLINK_MODE},
     git,
-    names::OVERRIDE_HEAD,
+    names::OVERRIDE_HEADER,
+    relative_path,
     tree::{files, is_placeholder, is_within},
+    with_path,
 };
 use problem::Problem;
-use sys::{files::user_file, text::some_of};
+use sys::{files::user_file, text::format_list};
 
 use super::{
     references::{NameSource, References},
-    settings::{Settings, instead_of_forwarding},
+    settings::{Settings, forwarding_alternative},
     yaml::FILE_BYTES_MAX,
 };
 
@@ -37,7 +39,7 @@ pub struct Checkout {
 
 impl Checkout {
     pub fn open(file: &Path) -> io::Result<Self> {
-        let text = user_file::read(file, FILE_BYTES_MAX).map_err(at(file))?;
+        let text = user_file::read(file, FILE_BYTES_MAX).map_err(with_path(file))?;
         let settings = Settings::parse(
             &file.file_name().unwrap_or_default().to_string_lossy(),
             &text,
@@ -90,7 +92,7 @@ impl Checkout {
             files: self.settings.files.clone(),
             env_files: self.settings.env_files.clone(),
             labels: self.settings.labels.clone(),
-            environment: Environment::of_shell(&self.settings.environment)?,
+            environment: Environment::from_shell(&self.settings.environment)?,
             included: self.settings.include.clone(),
             excluded: self.settings.exclude.clone(),
             ..Manifest::default()
@@ -110,24 +112,24 @@ impl Checkout {
         for included in &manifest.included {
             paths.extend(self.included_files(included)?);
         }
-        for path in paths.into_iter().filter(|path| !self.is_own(path)) {
+        for path in paths.into_iter().filter(|path| !self.is_sidecar_file(path)) {
             let (is_tracked, is_secret) = (self.tracked.contains(&path), self.is_secret(&path));
             let content = if manifest.excludes(&path) {
                 None
             } else {
-                Content::of(&self.source(&path)).map_err(with_remedy)?
+                FileContent::from_path(&self.source(&path)).map_err(with_exclude_hint)?
             };
             let Some(mut content) = content else {
                 manifest.absent.extend(is_secret.then_some(path));
                 continue;
             };
-            if content.mode == LINK {
+            if content.mode == SYMLINK_MODE {
                 let target = self
                     .root
                     .join(&path)
                     .canonicalize()
                     .ok()
-                    .and_then(|target| below(&self.root, &target));
+                    .and_then(|target| relative_path(&self.root, &target));
                 manifest.links.extend(target.map(|target| Link {
                     path: path.clone(),
                     target,
@@ -135,7 +137,7 @@ impl Checkout {
             }
             // Normalise the mode as Git does, so that users' different umasks do not look like a
             // change.
-            if is_tracked && content.mode != LINK {
+            if is_tracked && content.mode != SYMLINK_MODE {
                 content.mode = if content.mode & EXECUTABLE == 0 {
                     0o644
                 } else {
@@ -145,7 +147,7 @@ impl Checkout {
             let is_setting = compose_files.contains(&path) || env_files.contains(&path);
             let is_included = manifest.includes(&path);
             let sender = is_secret.then(|| self.sender());
-            manifest.entries.push(Entry {
+            manifest.entries.push(ManifestEntry {
                 path,
                 content,
                 is_declared: is_included || is_tracked || is_setting || is_secret,
@@ -154,7 +156,7 @@ impl Checkout {
             });
         }
         if manifest.entries.len() > FILES_MAX {
-            return Err(too_many());
+            return Err(too_many_files_error());
         }
         // Do not delete ignored files from the hosts: version 0.6.0 uploaded them, and a service
         // may still use them.
@@ -186,13 +188,19 @@ impl Checkout {
         let (mut left_out, mut untracked) = if self.tracked.is_empty() {
             Default::default()
         } else {
-            (git::left_out(&self.root)?, git::untracked(&self.root)?)
+            (
+                git::missing_from_clone(&self.root)?,
+                git::untracked(&self.root)?,
+            )
         };
         left_out.retain(|path| !manifest.excludes(path));
         if !left_out.is_empty() {
             let problem = Problem::failed(
                 "files",
-                format!("your checkout lacks the content of {}", some_of(&left_out)),
+                format!(
+                    "your checkout lacks the content of {}",
+                    format_list(&left_out)
+                ),
             );
             problems.push(problem.fix(
                 "run `git submodule update --init --recursive` or `git lfs pull`; if the hosts do \
@@ -200,14 +208,16 @@ impl Checkout {
             ));
         }
         untracked.retain(|path| {
-            manifest.entry(path).is_none() && !manifest.excludes(path) && !self.is_own(path)
+            manifest.entry(path).is_none()
+                && !manifest.excludes(path)
+                && !self.is_sidecar_file(path)
         });
         if !untracked.is_empty() {
             let problem = Problem::warning(
                 "files",
                 format!(
                     "not uploaded, because Git does not track them: {}",
-                    some_of(&untracked)
+                    format_list(&untracked)
                 ),
             );
             problems.push(problem.fix(
@@ -217,7 +227,7 @@ impl Checkout {
         }
         let mut variables = Vec::new();
         for name in &self.references.shell_variables {
-            match instead_of_forwarding(name) {
+            match forwarding_alternative(name) {
                 Some(alternative) => problems.push(
                     Problem::warning(
                         "files",
@@ -233,7 +243,7 @@ impl Checkout {
                 "files",
                 format!(
                     "these shell variables are not forwarded to the hosts: {}",
-                    some_of(variables)
+                    format_list(variables)
                 ),
             );
             problems.push(
@@ -268,7 +278,11 @@ impl Checkout {
             } else if !manifest.includes(&repository) {
                 let directory = self.root.join(&repository);
                 let in_project = |path| format!("{repository}/{path}");
-                gaps.extend(git::left_out(&directory)?.into_iter().map(in_project));
+                gaps.extend(
+                    git::missing_from_clone(&directory)?
+                        .into_iter()
+                        .map(in_project),
+                );
                 open.extend(
                     git::nested_repositories(&directory)?
                         .into_iter()
@@ -287,12 +301,12 @@ impl Checkout {
 
     /// Whether a file is sidecar's own, and so never uploaded. sidecar.yaml would change the built
     /// images with every move, and an override file belongs to this machine, as a host or guest.
-    pub(super) fn is_own(&self, path: &str) -> bool {
+    pub(super) fn is_sidecar_file(&self, path: &str) -> bool {
         let is_override = || {
             fs::read_to_string(self.root.join(path))
-                .is_ok_and(|text| text.starts_with(OVERRIDE_HEAD))
+                .is_ok_and(|text| text.starts_with(OVERRIDE_HEADER))
         };
-        path == self.settings.title || (path.contains("compose.") && is_override())
+        path == self.settings.file_name || (path.contains("compose.") && is_override())
     }
 
     /// Before the first `git add`, an ignored path is sent only if the project names it as an input.
@@ -340,7 +354,7 @@ impl Checkout {
             return Err(io::Error::other(format!(
                 "{} includes {path}, which is missing or empty in this checkout; build it \
                  first{alternative}",
-                self.settings.title
+                self.settings.file_name
             )));
         }
         Ok(files)
@@ -352,10 +366,10 @@ impl Checkout {
             .root
             .join(path)
             .canonicalize()
-            .map_err(at(path.as_ref()))?;
+            .map_err(with_path(path.as_ref()))?;
         let name = |file: &Path| {
             Some(
-                format!("{path}/{}", below(&real, file)?)
+                format!("{path}/{}", relative_path(&real, file)?)
                     .trim_matches('/')
                     .to_owned(),
             )
@@ -364,17 +378,18 @@ impl Checkout {
             |name: String| is_within(&name, &self.settings.exclude) || is_within(&name, left_out);
         let is_wanted = |file: &Path| {
             !name(file).is_some_and(is_left_out)
-                && !file.ends_with(OWN_DIRECTORY)
+                && !file.ends_with(STATE_DIRECTORY)
                 && !file.ends_with(".git")
         };
         let mut paths = BTreeSet::new();
         for file in files(&real, is_wanted).take(FILES_MAX + 1) {
-            let (file, _) = file.map_err(with_remedy)?;
-            let invalid = || with_remedy(at(&file)(io::Error::other("its name is not UTF-8")));
+            let (file, _) = file.map_err(with_exclude_hint)?;
+            let invalid =
+                || with_exclude_hint(with_path(&file)(io::Error::other("its name is not UTF-8")));
             paths.insert(name(&file).ok_or_else(invalid)?);
         }
         if paths.len() > FILES_MAX {
-            return Err(too_many());
+            return Err(too_many_files_error());
         }
         Ok(paths)
     }
@@ -385,13 +400,13 @@ fn overlap(one: &str, other: &str) -> bool {
     Path::new(one).starts_with(other) || Path::new(other).starts_with(one)
 }
 
-fn too_many() -> io::Error {
-    with_remedy(io::Error::other(format!(
+fn too_many_files_error() -> io::Error {
+    with_exclude_hint(io::Error::other(format!(
         "the project has more than {FILES_MAX} files"
     )))
 }
 
-fn with_remedy(error: io::Error) -> io::Error {
+fn with_exclude_hint(error: io::Error) -> io::Error {
     io::Error::other(format!(
         "{error}; list what the hosts do not need under `exclude` in sidecar.yaml"
     ))

@@ -10,17 +10,19 @@ use std::{
 };
 
 use compose::{
-    files::names::{MAIN_NAMES, OVERRIDE_HEAD, OVERRIDE_NAMES, value_in},
-    rules::teardown::{Declarations, VolumeName},
+    files::names::{MAIN_NAMES, OVERRIDE_HEADER, OVERRIDE_NAMES, env_file_value},
+    rules::teardown::{VolumeDeclarations, VolumeName},
 };
-use discovery::parse_switch;
+use discovery::parse_bool;
 use sys::files::user_file;
 
 use super::{
     builds::BuildSpec,
     settings::{Settings, project_name},
-    variables::{self, Scope, is_name},
-    yaml::{self, FILE_BYTES_MAX, Value, inside, items, pairs, relative},
+    variables::{self, VariableScope, is_name},
+    yaml::{
+        self, FILE_BYTES_MAX, Value, items, mapping_entries, resolve_in_project, resolve_relative,
+    },
 };
 
 pub const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
@@ -57,7 +59,7 @@ pub struct References {
     pub(crate) binds: Vec<Bind>,
     pub(super) builds: Vec<BuildSpec>,
     /// The declared volumes. Unlike Compose's output, this includes those that no service mounts.
-    pub(crate) volumes: Declarations,
+    pub(crate) volumes: VolumeDeclarations,
     /// The files of secrets and configs.
     pub(super) secrets: BTreeSet<String>,
 }
@@ -82,9 +84,9 @@ pub enum NameSource {
     Directory,
 }
 
-struct Reader<'a> {
+struct ComposeFileReader<'a> {
     root: &'a Path,
-    scope: Scope,
+    scope: VariableScope,
     jobs: Vec<String>,
     /// The services without an `image`, each with the one that it `extends`.
     extensions: Vec<(String, String)>,
@@ -101,9 +103,9 @@ impl References {
         settings: &Settings,
         is_sent: &dyn Fn(&str) -> bool,
     ) -> io::Result<Self> {
-        let mut reader = Reader {
+        let mut reader = ComposeFileReader {
             root,
-            scope: Scope::default(),
+            scope: VariableScope::default(),
             jobs: Vec::new(),
             extensions: Vec::new(),
             volumes: Vec::new(),
@@ -190,7 +192,7 @@ impl References {
     }
 }
 
-impl Reader<'_> {
+impl ComposeFileReader<'_> {
     fn read_variables(&mut self, settings: &Settings) {
         let in_shell = |name: &String| Some((name.clone(), env::var(name).ok()?));
         self.scope.forwarded = settings.environment.iter().filter_map(in_shell).collect();
@@ -201,7 +203,7 @@ impl Reader<'_> {
                 .first()
                 .map(|first| directory_of(first))
                 .unwrap_or_default();
-            paths.extend(inside(&base, ".env"));
+            paths.extend(resolve_in_project(&base, ".env"));
         }
         for path in paths.into_iter().filter(|path| !path.starts_with('/')) {
             if !settings.exclude.contains(&path) {
@@ -212,7 +214,7 @@ impl Reader<'_> {
     }
 
     fn variable(&self, name: &str) -> Option<String> {
-        value_in(&self.scope.env_files, name).filter(|value| !value.is_empty())
+        env_file_value(&self.scope.env_files, name).filter(|value| !value.is_empty())
     }
 
     fn files(&self, settings: &Settings, is_sent: &dyn Fn(&str) -> bool) -> Vec<String> {
@@ -224,7 +226,7 @@ impl Reader<'_> {
             let separator = self.variable("COMPOSE_PATH_SEPARATOR");
             return listed
                 .split(separator.as_deref().unwrap_or(":"))
-                .filter_map(|path| inside("", path))
+                .filter_map(|path| resolve_in_project("", path))
                 .collect();
         }
         let exists = |name: &&str| self.root.join(name).is_file();
@@ -249,14 +251,14 @@ impl Reader<'_> {
     /// Reads a Compose file whose paths are relative to `base`, and returns its `name`.
     fn read(&mut self, path: &str, base: &str) -> Option<String> {
         let text = self.text(path);
-        if text.starts_with(OVERRIDE_HEAD) || !self.found.compose_files.insert(path.to_owned()) {
+        if text.starts_with(OVERRIDE_HEADER) || !self.found.compose_files.insert(path.to_owned()) {
             return None;
         }
         let Ok(document) = yaml::parse(&text) else {
             self.found.volumes.is_incomplete |= text.contains("external");
             return None;
         };
-        for (name, service) in pairs(&document["services"]) {
+        for (name, service) in mapping_entries(&document["services"]) {
             self.read_mounts(service, base);
             self.read_image(&name, service);
             self.found
@@ -266,13 +268,17 @@ impl Reader<'_> {
                 self.found.services.push(name);
             }
         }
-        for (_, secret) in pairs(&document["secrets"]).chain(pairs(&document["configs"])) {
+        for (_, secret) in
+            mapping_entries(&document["secrets"]).chain(mapping_entries(&document["configs"]))
+        {
             let files = self.input_files(&secret["file"], base);
             self.found.secrets.extend(files);
         }
         for included in self.paths(&document["include"], base) {
             let base = directory_of(&included);
-            self.found.env_files.extend(inside(&base, ".env"));
+            self.found
+                .env_files
+                .extend(resolve_in_project(&base, ".env"));
             self.read(&included, &base);
         }
         self.volumes.push(document["volumes"].clone());
@@ -285,7 +291,7 @@ impl Reader<'_> {
         self.scope
             .forwarded
             .insert(NAME_VARIABLE.to_owned(), project.to_owned());
-        for (key, volume) in self.volumes.iter().flat_map(pairs) {
+        for (key, volume) in self.volumes.iter().flat_map(mapping_entries) {
             let declared = self.found.volumes.volumes.entry(key).or_default();
             let external = &volume["external"];
             if !external.is_null() {
@@ -293,11 +299,11 @@ impl Reader<'_> {
                     .as_str()
                     .and_then(|text| self.scope.interpolate(text));
                 declared.is_external =
-                    *external != false && text.as_deref().and_then(parse_switch) != Some(false);
+                    *external != false && text.as_deref().and_then(parse_bool) != Some(false);
             }
             // Older files have the name below `external`.
-            if let Some(name) =
-                yaml::word(&volume["name"]).or_else(|| yaml::word(&external["name"]))
+            if let Some(name) = yaml::scalar_to_string(&volume["name"])
+                .or_else(|| yaml::scalar_to_string(&external["name"]))
             {
                 declared.name = self
                     .scope
@@ -351,7 +357,7 @@ impl Reader<'_> {
                 || parts.any(|mode| mode.split(',').any(|flag| flag == "ro"));
             if source.starts_with(['.', '~']) {
                 self.found.binds.push(Bind {
-                    source: relative(base, &source),
+                    source: resolve_relative(base, &source),
                     target,
                     is_read_only,
                 });
@@ -359,17 +365,17 @@ impl Reader<'_> {
         }
     }
 
-    /// Like [`Reader::paths`], for the files that a container gets. Those outside the project are noted too.
+    /// Like [`ComposeFileReader::paths`], for the files that a container gets. Those outside the project are noted too.
     fn input_files(&mut self, value: &Value, base: &str) -> Vec<String> {
         let names = raw_texts(value).flat_map(variables::names);
         self.found.path_variables.extend(names.map(str::to_owned));
         for text in self
             .texts(value)
             .into_iter()
-            .filter(|text| !text.starts_with('/') && inside(base, text).is_none())
+            .filter(|text| !text.starts_with('/') && resolve_in_project(base, text).is_none())
         {
             self.found.binds.push(Bind {
-                source: relative(base, &text),
+                source: resolve_relative(base, &text),
                 target: String::new(),
                 is_read_only: true,
             });
@@ -381,8 +387,9 @@ impl Reader<'_> {
         let text =
             |value: &Value, default| self.scope.interpolate(value.as_str().unwrap_or(default));
         let context = build.get("context").unwrap_or(build);
-        let context = inside(base, &text(context, ".")?).filter(|_| !build.is_null())?;
-        let path = inside(&context, &text(&build["dockerfile"], "Dockerfile")?)?;
+        let context =
+            resolve_in_project(base, &text(context, ".")?).filter(|_| !build.is_null())?;
+        let path = resolve_in_project(&context, &text(&build["dockerfile"], "Dockerfile")?)?;
         let inline = build["dockerfile_inline"].as_str().map(str::to_owned);
         Some(BuildSpec::new(
             service,
@@ -398,9 +405,10 @@ impl Reader<'_> {
             .as_mapping_mut()
             .and_then(|keys| keys.remove("services"))
             .unwrap_or_default();
-        let extended =
-            Vec::from_iter(pairs(&services).filter_map(|(_, service)| extended_service(service)));
-        for (name, service) in pairs(&services) {
+        let extended = Vec::from_iter(
+            mapping_entries(&services).filter_map(|(_, service)| extended_service(service)),
+        );
+        for (name, service) in mapping_entries(&services) {
             let is_optional = !service["profiles"].is_null() && !extended.contains(&name);
             self.search(service, base, is_optional.then_some(&name));
         }
@@ -418,14 +426,14 @@ impl Reader<'_> {
             .into_iter()
             .flatten()
             .for_each(|item| self.search(item, base, optional));
-        for (key, value) in pairs(value) {
+        for (key, value) in mapping_entries(value) {
             if key == "env_file" {
                 let files = self.input_files(value, base);
                 self.found.env_files.extend(files);
             } else if key == "environment" || key == "args" {
-                let listed = items(value).iter().filter_map(yaml::word);
-                let unset =
-                    pairs(value).filter_map(|(name, value)| value.is_null().then_some(name));
+                let listed = items(value).iter().filter_map(yaml::scalar_to_string);
+                let unset = mapping_entries(value)
+                    .filter_map(|(name, value)| value.is_null().then_some(name));
                 for name in listed.chain(unset).filter(|name| is_name(name)) {
                     self.note_variable(&name, optional);
                 }
@@ -459,7 +467,7 @@ impl Reader<'_> {
         let own = env::var(name).ok();
         if own.is_some()
             && own != self.scope.get(name)
-            && own != value_in(&self.scope.env_files, name)
+            && own != env_file_value(&self.scope.env_files, name)
             && !LOGIN_VARIABLES.contains(&name)
         {
             self.found.shell_variables.insert(name.to_owned());
@@ -470,7 +478,7 @@ impl Reader<'_> {
     fn paths(&self, value: &Value, base: &str) -> Vec<String> {
         self.texts(value)
             .iter()
-            .filter_map(|text| inside(base, text))
+            .filter_map(|text| resolve_in_project(base, text))
             .collect()
     }
 
@@ -483,7 +491,7 @@ impl Reader<'_> {
 
 fn extended_service(service: &Value) -> Option<String> {
     let extends = &service["extends"];
-    yaml::word(extends.get("service").unwrap_or(extends))
+    yaml::scalar_to_string(extends.get("service").unwrap_or(extends))
 }
 
 fn directory_of(path: &str) -> String {

@@ -6,7 +6,7 @@ use sys::text::suggest::similar;
 
 use super::{
     variables::{is_name, split_name},
-    yaml::{self, Value, inside, items, pairs, word},
+    yaml::{self, Value, items, mapping_entries, resolve_in_project, scalar_to_string},
 };
 
 const KEYS: [&str; 9] = [
@@ -61,12 +61,12 @@ pub struct Settings {
     /// The errors in the file. The other fields hold whatever could still be read.
     pub errors: Vec<Problem>,
     /// The file's name, for messages.
-    pub title: String,
+    pub file_name: String,
     text: String,
 }
 
 /// Returns what to do for a variable that `environment` rejects; `None` for any other.
-pub(super) fn instead_of_forwarding(variable: &str) -> Option<&'static str> {
+pub(super) fn forwarding_alternative(variable: &str) -> Option<&'static str> {
     match variable {
         "COMPOSE_PROJECT_NAME" => Some("set `name:` in sidecar.yaml"),
         "COMPOSE_FILE" => Some("set `files:` in sidecar.yaml"),
@@ -80,7 +80,7 @@ pub(super) fn instead_of_forwarding(variable: &str) -> Option<&'static str> {
 impl Settings {
     pub fn parse(title: &str, text: &str) -> Self {
         let mut settings = Self {
-            title: title.to_owned(),
+            file_name: title.to_owned(),
             text: text.to_owned(),
             ..Self::default()
         };
@@ -94,9 +94,10 @@ impl Settings {
     }
 
     fn read(&mut self, document: &Value) {
-        for (key, value) in pairs(document) {
+        for (key, value) in mapping_entries(document) {
             match &*key {
-                "hosts" => pairs(value).for_each(|(host, services)| self.read_host(host, services)),
+                "hosts" => mapping_entries(value)
+                    .for_each(|(host, services)| self.read_host(host, services)),
                 "services" => self.read_services(value),
                 "name" => self.read_name(value),
                 "files" => self.files = self.paths(&key, value),
@@ -158,7 +159,7 @@ impl Settings {
                         &key_path,
                         &format!(
                             "services.{service}.{key}: expected true or false, got {:?}",
-                            word(value).unwrap_or_default()
+                            scalar_to_string(value).unwrap_or_default()
                         ),
                     ),
                     (Some((_, label, values)), Some(is_set)) => self.labels.push(Label {
@@ -172,7 +173,7 @@ impl Settings {
     }
 
     fn read_name(&mut self, value: &Value) {
-        let name = word(value).unwrap_or_default();
+        let name = scalar_to_string(value).unwrap_or_default();
         if name.is_empty() || name != project_name(&name) {
             return self.reject(
                 &["name"],
@@ -194,7 +195,7 @@ impl Settings {
                     "invalid entry for {name:?} under `environment`: list only variable names, \
                      and set the values in your shell"
                 )
-            } else if let Some(alternative) = instead_of_forwarding(name) {
+            } else if let Some(alternative) = forwarding_alternative(name) {
                 format!(
                     "{name} cannot be forwarded, because it would change how Docker runs on the \
                      hosts; remove it from `environment`, and {alternative}"
@@ -222,11 +223,11 @@ impl Settings {
                 ),
             );
         }
-        pairs(value).collect()
+        mapping_entries(value).collect()
     }
 
     fn names(&mut self, key_path: &[&str], value: &Value) -> Vec<String> {
-        let names: Vec<_> = items(value).iter().filter_map(word).collect();
+        let names: Vec<_> = items(value).iter().filter_map(scalar_to_string).collect();
         if names.len() < items(value).len() {
             self.reject(
                 key_path,
@@ -239,7 +240,9 @@ impl Settings {
     fn paths(&mut self, key: &str, value: &Value) -> Vec<String> {
         let mut paths = Vec::new();
         for path in self.names(&[key], value) {
-            match inside("", &path).filter(|path| !path.is_empty() && !path.contains('*')) {
+            match resolve_in_project("", &path)
+                .filter(|path| !path.is_empty() && !path.contains('*'))
+            {
                 Some(path) => paths.push(path),
                 // An absolute path refers to a file on the hosts.
                 None if key == "env_files" && path.starts_with('/') => paths.push(path),
@@ -284,7 +287,7 @@ impl Settings {
     fn unknown(&self, kind: &str, key_path: &[&str], known: &[&str]) -> Problem {
         self.error_at(
             key_path,
-            &unknown(kind, key_path.last().unwrap_or(&""), known),
+            &unknown_name_message(kind, key_path.last().unwrap_or(&""), known),
         )
     }
 
@@ -300,7 +303,7 @@ impl Settings {
         let line = line
             .map(|line| format!(", line {line}"))
             .unwrap_or_default();
-        Problem::failed("file", format!("{}{line}: {text}", self.title))
+        Problem::failed("file", format!("{}{line}: {text}", self.file_name))
     }
 
     /// Finds the line of a key path by searching for each key after the previous one, since the
@@ -324,7 +327,7 @@ impl Settings {
 }
 
 /// Formats an error for an unknown key or service, with a suggestion if one is similar.
-pub fn unknown(kind: &str, word: &str, known: &[&str]) -> String {
+pub fn unknown_name_message(kind: &str, word: &str, known: &[&str]) -> String {
     if kind == "service" && word.contains([',', ' ']) {
         return format!(
             "unknown service {word:?}; in sidecar.yaml, write several services as a list such as \

@@ -1,8 +1,10 @@
 use std::{fs, path::Path, process::Command};
 
-use compose::rules::teardown::{Reason, VolumeFacts};
+use compose::rules::teardown::{KeepReason, VolumeFacts};
 
-use super::{checkout::Checkout, references::References, settings::Settings, variables::Scope};
+use super::{
+    checkout::Checkout, references::References, settings::Settings, variables::VariableScope,
+};
 
 const HOSTS: &str = "hosts:\n  web-01: [web, db]\n";
 
@@ -147,7 +149,7 @@ services: {web: {<<: *app, ports: !reset []}}";
 
 #[test]
 fn variables_are_replaced_as_by_compose() {
-    let scope = Scope {
+    let scope = VariableScope {
         forwarded: [("TAG".into(), "$v1".into())].into(),
         env_files: "A=1\nEMPTY=\nexport A='2' # last\nTAG=old\nFILE=$A.env\nLOOP=$LOOP\nSTAGE=${STAGE:-prod}".into(),
     };
@@ -216,18 +218,21 @@ fn external_volumes_are_recognised_in_every_spelling() {
         ("rows: {external: false}", None),
         ("rows: {external: '${KEEP:-false}'}", None),
         ("other: {external: true}", None),
-        ("rows: {external: true}", Some(Reason::External)),
+        ("rows: {external: true}", Some(KeepReason::External)),
         (
             "rows: {external: $ONLY_ON_THE_HOST}",
-            Some(Reason::External),
+            Some(KeepReason::External),
         ),
-        ("shop_rows: {external: true}", Some(Reason::External)),
-        ("old: {external: {name: shop_rows}}", Some(Reason::External)),
+        ("shop_rows: {external: true}", Some(KeepReason::External)),
+        (
+            "old: {external: {name: shop_rows}}",
+            Some(KeepReason::External),
+        ),
         (
             "old: {external: true, name: '${COMPOSE_PROJECT_NAME}_rows'}",
-            Some(Reason::External),
+            Some(KeepReason::External),
         ),
-        ("rows: {external: true", Some(Reason::MaybeExternal)),
+        ("rows: {external: true", Some(KeepReason::MaybeExternal)),
     ] {
         fs::write(
             root.path().join("compose.override.yaml"),

@@ -8,13 +8,13 @@ use std::{
 };
 
 use compose::files::{
-    Manifest, below, git,
+    Manifest, git, relative_path,
     tree::{files, is_within, may_be_data},
 };
-use sys::text::{counted, some_of};
+use sys::text::{format_list, pluralize};
 
-use super::{Checkout, builds::fixed_part, yaml::inside};
-use crate::messages::Input;
+use super::{Checkout, builds::fixed_part, yaml::resolve_in_project};
+use crate::messages::MountInput;
 
 /// Maximum number of files of one mount that are compared with the hosts.
 const COMPARED_MAX: usize = 2000;
@@ -26,7 +26,7 @@ const DATABASE_MARKERS: [&str; 4] = ["PG_VERSION", "WiredTiger", "dump.rdb", "ib
 #[derive(Debug)]
 pub(crate) struct LocalSource {
     /// The path as the Compose file means it, such as `dist`, `../shared` or `~/certs`.
-    pub(crate) title: String,
+    pub(crate) display_name: String,
     pub(crate) path: PathBuf,
 }
 
@@ -34,23 +34,23 @@ impl LocalSource {
     /// Whether the source is a user's personal configuration, such as `~/.aws`. A host has its own,
     /// or needs none.
     pub(crate) fn is_personal(&self) -> bool {
-        self.title.starts_with("~/.")
+        self.display_name.starts_with("~/.")
     }
 }
 
 impl Checkout {
     /// Finds the local source of an input. Returns `None` for a volume or an absolute path, which
     /// belong to the host. A host cannot use this to name any other local file.
-    pub(crate) fn local_source(&self, input: &Input) -> Option<LocalSource> {
+    pub(crate) fn local_source(&self, input: &MountInput) -> Option<LocalSource> {
         if let Some(path) = &input.project_path {
-            return self.locate(&inside("", path)?);
+            return self.locate(&resolve_in_project("", path)?);
         }
         let bind = self.references.binds.iter().find(|bind| {
             let tail = bind
                 .source
                 .split('/')
                 .skip_while(|part| ["..", "~"].contains(part));
-            inside("", &bind.source).is_none()
+            resolve_in_project("", &bind.source).is_none()
                 && (bind.target.is_empty()
                     || Path::new(&bind.target) == Path::new(&input.mount.target))
                 && Path::new(&input.mount.source).ends_with(PathBuf::from_iter(tail))
@@ -65,7 +65,7 @@ impl Checkout {
         };
         // Collecting drops a trailing slash.
         Some(LocalSource {
-            title: source.to_owned(),
+            display_name: source.to_owned(),
             path: path.components().collect(),
         })
     }
@@ -82,21 +82,21 @@ impl Checkout {
             return Vec::new();
         };
         // Behind a link, files are sent under their real names.
-        let name = |file: &Path| below(&self.root, file).unwrap_or_default();
+        let name = |file: &Path| relative_path(&self.root, file).unwrap_or_default();
         let is_wanted = |file: &Path| {
             let is_tooling = is_hidden(file) && self.root.starts_with(&real);
-            may_be_data(file) && !is_litter(file) && !is_tooling && !nested.contains(&&*name(file))
+            may_be_data(file) && !is_clutter(file) && !is_tooling && !nested.contains(&&*name(file))
         };
         let is_unsent = |file: &Path| {
             let name = name(file);
-            let through_link =
-                Path::new(&source.title).join(below(&real, file).unwrap_or_default());
+            let through_link = Path::new(&source.display_name)
+                .join(relative_path(&real, file).unwrap_or_default());
             [&name, through_link.to_string_lossy().trim_end_matches('/')]
                 .iter()
                 .all(|name| {
                     manifest.entry(name).is_none() && !is_within(name, &self.settings.exclude)
                 })
-                && !self.is_own(&name)
+                && !self.is_sidecar_file(&name)
         };
         let all = files(&real, |file| {
             is_wanted(file) && !is_within(&name(file), &self.settings.exclude)
@@ -104,7 +104,7 @@ impl Checkout {
         .flatten();
         let unsent = all.filter(|(file, _)| file.is_file() && is_unsent(file));
         unsent
-            .filter_map(|(file, _)| below(&real, &file))
+            .filter_map(|(file, _)| relative_path(&real, &file))
             .take(COMPARED_MAX)
             .collect()
     }
@@ -135,7 +135,7 @@ impl Checkout {
         let mut unsent = Vec::from_iter(
             untracked
                 .iter()
-                .filter_map(|path| inside(&build.context, path)),
+                .filter_map(|path| resolve_in_project(&build.context, path)),
         );
         unsent.retain(|path| {
             let is_mounted = self.references.binds.iter().any(|bind| {
@@ -147,9 +147,9 @@ impl Checkout {
             is_within(path, &build.copied)
                 && may_be_data(file)
                 && !is_hidden(file)
-                && !is_litter(file)
+                && !is_clutter(file)
                 && !is_mounted
-                && !self.is_own(path)
+                && !self.is_sidecar_file(path)
         });
         // Unlike Docker, Git does not look into an ignored directory for exceptions.
         let patterns = fs::read_to_string(self.root.join(&build.context).join(ignore_file))
@@ -186,8 +186,8 @@ impl Checkout {
             }
         }
         titles.extend(counts.into_iter().map(|(outer, paths)| match paths.len() {
-            ..=8 => some_of(paths),
-            count => format!("{} in {outer}", counted(count, "file")),
+            ..=8 => format_list(paths),
+            count => format!("{} in {outer}", pluralize(count, "file")),
         }));
         titles
     }
@@ -199,7 +199,7 @@ fn is_hidden(file: &Path) -> bool {
 }
 
 /// Whether a file is clutter from editors, test runs or file managers.
-fn is_litter(file: &Path) -> bool {
+fn is_clutter(file: &Path) -> bool {
     const DIRECTORIES: [&str; 6] = [".venv", "coverage", "htmlcov", "log", "tmp", "venv"];
     const ENDINGS: [&str; 6] = [".DS_Store", ".log", ".pyc", ".sqlite3", ".swp", "~"];
     let name = file.to_string_lossy();

@@ -3,21 +3,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use compose::files::names::value_in;
+use compose::files::names::env_file_value;
 
 /// Maximum depth of variables that refer to other variables.
 const DEPTH_MAX: usize = 8;
 
 /// The values that Compose will have on the hosts.
 #[derive(Default)]
-pub(super) struct Scope {
+pub(super) struct VariableScope {
     /// The values of this shell that `environment` in sidecar.yaml forwards.
     pub(super) forwarded: BTreeMap<String, String>,
     /// The text of the env files.
     pub(super) env_files: String,
 }
 
-impl Scope {
+impl VariableScope {
     pub(super) fn get(&self, name: &str) -> Option<String> {
         self.value(name, 0).flatten()
     }
@@ -72,12 +72,12 @@ impl Scope {
         let mut lines = Vec::from_iter(self.env_files.lines());
         let Some(definition) = lines
             .iter()
-            .rposition(|line| value_in(line, name).is_some())
+            .rposition(|line| env_file_value(line, name).is_some())
         else {
             return Some(None);
         };
         // A definition such as `STAGE=${STAGE:-prod}` must not refer to itself.
-        let value = value_in(lines.remove(definition), name)?;
+        let value = env_file_value(lines.remove(definition), name)?;
         let rest = Self {
             forwarded: self.forwarded.clone(),
             env_files: lines.join("\n"),
@@ -92,7 +92,7 @@ impl Scope {
         while let Some(text) = open.pop() {
             for name in names(&text) {
                 if found.insert(name.to_owned()) {
-                    open.extend(value_in(&self.env_files, name));
+                    open.extend(env_file_value(&self.env_files, name));
                 }
             }
         }

@@ -9,7 +9,7 @@ pub(super) const FILE_BYTES_MAX: u64 = 16 << 20;
 const MERGE_DEPTH_MAX: usize = 8;
 
 /// Substrings of the YAML parser's errors, each with an explanation of the usual cause.
-const MISTAKES: [(&str, &str); 9] = [
+const ERROR_HINTS: [(&str, &str); 9] = [
     (
         "while parsing a flow sequence",
         "a list is not closed; write it as [web, db]",
@@ -65,7 +65,7 @@ pub(super) fn parse(text: &str) -> Result<Value, SyntaxError> {
 }
 
 fn explain(error: &yaml_serde::Error, source: &str) -> SyntaxError {
-    let message = user_file::without_value(&error.to_string());
+    let message = user_file::redact_value(&error.to_string());
     let mut line = error.location().map(|location| location.line());
     let content = line
         .and_then(|line| source.lines().nth(line.checked_sub(1)?))
@@ -77,7 +77,7 @@ fn explain(error: &yaml_serde::Error, source: &str) -> SyntaxError {
         line = None;
         let key = rest.split(" at line ").next().unwrap_or(rest);
         format!("the key {key} appears twice; merge the two entries")
-    } else if let Some((_, mistake)) = MISTAKES.iter().find(|(part, _)| message.contains(part)) {
+    } else if let Some((_, mistake)) = ERROR_HINTS.iter().find(|(part, _)| message.contains(part)) {
         // The parser notices an unclosed item only later, and names its start last.
         if !message.contains("while parsing a block") {
             line = last_line_number(&message).or(line);
@@ -95,7 +95,7 @@ fn last_line_number(message: &str) -> Option<usize> {
 }
 
 /// Returns a string or an integer as a string, since a name may be a number.
-pub(super) fn word(value: &Value) -> Option<String> {
+pub(super) fn scalar_to_string(value: &Value) -> Option<String> {
     value
         .as_str()
         .map(str::to_owned)
@@ -111,16 +111,16 @@ pub(super) fn items(value: &Value) -> &[Value] {
     }
 }
 
-pub(super) fn pairs(value: &Value) -> impl Iterator<Item = (String, &Value)> {
+pub(super) fn mapping_entries(value: &Value) -> impl Iterator<Item = (String, &Value)> {
     value
         .as_mapping()
         .into_iter()
         .flatten()
-        .map(|(key, value)| (word(key).unwrap_or_default(), value))
+        .map(|(key, value)| (scalar_to_string(key).unwrap_or_default(), value))
 }
 
 /// Resolves a relative path from a directory of the project. The result may begin with `..` or `~`.
-pub(super) fn relative(directory: &str, path: &str) -> String {
+pub(super) fn resolve_relative(directory: &str, path: &str) -> String {
     let start = if path.split('/').next() == Some("~") {
         ""
     } else {
@@ -137,9 +137,9 @@ pub(super) fn relative(directory: &str, path: &str) -> String {
     resolved.join("/")
 }
 
-/// Like [`relative`], but returns `None` if the path leads outside the project.
-pub(super) fn inside(directory: &str, path: &str) -> Option<String> {
-    let resolved = relative(directory, path);
+/// Like [`resolve_relative`], but returns `None` if the path leads outside the project.
+pub(super) fn resolve_in_project(directory: &str, path: &str) -> Option<String> {
+    let resolved = resolve_relative(directory, path);
     let is_outside =
         path.starts_with('/') || matches!(resolved.split('/').next(), Some(".." | "~"));
     (!is_outside).then_some(resolved)

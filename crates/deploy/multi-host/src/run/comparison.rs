@@ -10,12 +10,12 @@ use compose::{
     rules::FailedCheck,
 };
 use problem::Problem;
-use sys::text::some_of;
+use sys::text::format_list;
 
 use super::hosts::Hosts;
 use crate::{
-    messages::{Access, HostFiles, Input, Request, Revision},
-    plan::{Host, UpOptions, inputs::origin},
+    messages::{Access, HostFiles, MountInput, ProtocolRevision, Request},
+    plan::{Host, UpOptions, inputs::find_origin},
     project::{Checkout, unsent::LocalSource},
     transport::Session,
 };
@@ -25,13 +25,13 @@ const OUTSIDE_FIX: &str = "files outside the directory of sidecar.yaml are never
      or use an absolute path if they belong to the host";
 
 /// The comparison of the mounts on the hosts with the user's machine.
-pub(crate) struct Comparison<'a> {
+pub(crate) struct MountComparison<'a> {
     pub(crate) checkout: &'a Checkout,
     pub(crate) manifest: &'a Manifest,
     pub(crate) options: &'a UpOptions,
 }
 
-impl Comparison<'_> {
+impl MountComparison<'_> {
     /// Adds the problems found to `hosts`, and returns separately those that `--force` can
     /// override.
     pub(super) fn run(&self, hosts: &mut Hosts) -> Vec<FailedCheck> {
@@ -42,16 +42,21 @@ impl Comparison<'_> {
                 let local = self.checkout.local_source(input);
                 let is_lacking =
                     !input.is_in_use && !input.is_sent && input.host_files == HostFiles::None;
-                let problem = match origin(&hosts.facts, index, input).filter(|_| is_lacking) {
+                let problem = match find_origin(&hosts.facts, index, input).filter(|_| is_lacking) {
                     // Another host has these files, so this one either fails the checks or gets a
                     // copy.
                     Some((from, old)) => local.and_then(|local| {
-                        self.difference(&mut hosts.sessions[from], &hosts.facts, old, &local)
+                        self.unsent_files_warning(
+                            &mut hosts.sessions[from],
+                            &hosts.facts,
+                            old,
+                            &local,
+                        )
                     }),
                     None => self
-                        .absence(&hosts.facts, input, local.as_ref(), host)
+                        .missing_mount_problem(&hosts.facts, input, local.as_ref(), host)
                         .or_else(|| {
-                            self.difference(
+                            self.unsent_files_warning(
                                 &mut hosts.sessions[index],
                                 &hosts.facts,
                                 input,
@@ -61,10 +66,13 @@ impl Comparison<'_> {
                 };
                 match input.project_path {
                     Some(_) => problems.extend(problem),
-                    None => failed.extend(host.own(problem.as_slice()).map(FailedCheck::from)),
+                    None => failed.extend(
+                        host.label_problems(problem.as_slice())
+                            .map(FailedCheck::from),
+                    ),
                 }
             }
-            hosts.problems.extend(host.own(&problems));
+            hosts.problems.extend(host.label_problems(&problems));
         }
         failed
     }
@@ -79,7 +87,7 @@ impl Comparison<'_> {
                 .checkout
                 .locate(&bind.source)
                 .filter(|local| local.path.is_file())?;
-            let files = differing(
+            let files = differing_files(
                 session,
                 &local,
                 Path::new(&bind.source),
@@ -91,27 +99,32 @@ impl Comparison<'_> {
     }
 
     /// Whether the local source is a file or has files, so that an empty directory would not do.
-    fn is_required(&self, input: &Input, local: Option<&LocalSource>) -> bool {
-        local.is_some_and(|LocalSource { title, path }| {
-            let has_files = path
-                .read_dir()
-                .is_ok_and(|mut entries| entries.next().is_some());
-            path.is_file()
-                || self.manifest.absent.contains(title)
-                || (has_files && input.access != Access::Data)
-        })
+    fn is_required(&self, input: &MountInput, local: Option<&LocalSource>) -> bool {
+        local.is_some_and(
+            |LocalSource {
+                 display_name: title,
+                 path,
+             }| {
+                let has_files = path
+                    .read_dir()
+                    .is_ok_and(|mut entries| entries.next().is_some());
+                path.is_file()
+                    || self.manifest.absent.contains(title)
+                    || (has_files && input.access != Access::Data)
+            },
+        )
     }
 
     /// Reports a mount for which a container would get an empty directory.
-    pub(crate) fn absence(
+    pub(crate) fn missing_mount_problem(
         &self,
         hosts: &[Host],
-        input: &Input,
+        input: &MountInput,
         local: Option<&LocalSource>,
         host: &Host,
     ) -> Option<Problem> {
         let (service, source) = (&input.mount.service, &input.mount.source);
-        let title = local.map_or_else(|| input.title(), |local| local.title.clone());
+        let title = local.map_or_else(|| input.display_name(), |local| local.display_name.clone());
         let is_empty = input.host_files == HostFiles::None && !input.is_sent;
         if let Some(previous) = input
             .previous_source
@@ -124,7 +137,11 @@ impl Comparison<'_> {
             )
             .because("`~` is the SSH user's home directory, or root's whenever sidecar needs sudo")
             .fix("write the absolute path in the Compose file");
-            return Some(if is_empty { problem } else { problem.demoted() });
+            return Some(if is_empty {
+                problem
+            } else {
+                problem.into_warning()
+            });
         }
         if !self.is_required(input, local) {
             let is_new_gap = input.is_missing || (is_empty && input.previous_source.is_some());
@@ -163,21 +180,28 @@ impl Comparison<'_> {
         let may_work = !input.is_missing
             || runs_without(hosts, input)
             || local.is_some_and(LocalSource::is_personal);
-        is_empty.then(|| if may_work { problem.demoted() } else { problem })
+        is_empty.then(|| {
+            if may_work {
+                problem.into_warning()
+            } else {
+                problem
+            }
+        })
     }
 
     /// Reports a mount's local files that are not uploaded, and are missing or different on the
     /// host.
-    fn difference(
+    fn unsent_files_warning(
         &self,
         session: &mut Session,
         hosts: &[Host],
-        input: &Input,
+        input: &MountInput,
         local: &LocalSource,
     ) -> Option<Problem> {
         // Data differs between machines on purpose.
         let is_data = input.access == Access::Data;
-        let is_written = |other: &Input| other.is_written && other.title() == input.title();
+        let is_written =
+            |other: &MountInput| other.is_written && other.display_name() == input.display_name();
         if local.is_personal() || (is_data && !input.is_sent && all_inputs(hosts).any(is_written)) {
             return None;
         }
@@ -204,18 +228,18 @@ impl Comparison<'_> {
             None => OUTSIDE_FIX,
         };
         difference_warning(
-            &differing(session, local, Path::new(&input.mount.source), unsent),
+            &differing_files(session, local, Path::new(&input.mount.source), unsent),
             fix,
         )
     }
 }
 
-fn all_inputs(hosts: &[Host]) -> impl Iterator<Item = &Input> {
+fn all_inputs(hosts: &[Host]) -> impl Iterator<Item = &MountInput> {
     hosts.iter().flat_map(|host| &host.report.inputs)
 }
 
 /// Whether an input is or lies in a mount in which a service of the host stores files.
-fn is_filled_by_service(host: &Host, input: &Input) -> bool {
+fn is_filled_by_service(host: &Host, input: &MountInput) -> bool {
     let mut written = host
         .report
         .inputs
@@ -226,7 +250,7 @@ fn is_filled_by_service(host: &Host, input: &Input) -> bool {
 }
 
 /// Whether a service already runs with an empty directory in place of an input.
-fn runs_without(hosts: &[Host], Input { mount, .. }: &Input) -> bool {
+fn runs_without(hosts: &[Host], MountInput { mount, .. }: &MountInput) -> bool {
     let mut same = all_inputs(hosts)
         .filter(|other| other.mount.service == mount.service && other.mount.target == mount.target);
     same.any(|other| {
@@ -237,30 +261,34 @@ fn runs_without(hosts: &[Host], Input { mount, .. }: &Input) -> bool {
 fn difference_warning(files: &[String], fix: &str) -> Option<Problem> {
     let what = format!(
         "these files are not uploaded, and differ or are missing on the host: {}",
-        some_of(files)
+        format_list(files)
     );
     (!files.is_empty()).then(|| Problem::warning(PART, what).fix(fix))
 }
 
 /// Returns the display names of those `files` that differ between `local` and the host's `remote`
 /// path.
-fn differing(
+fn differing_files(
     session: &mut Session,
     local: &LocalSource,
     remote: &Path,
     files: Vec<String>,
 ) -> Vec<String> {
-    if files.is_empty() || session.revision < Revision::V0_7 {
+    if files.is_empty() || session.revision < ProtocolRevision::V0_7 {
         return Vec::new();
     }
     let request = Request::Identify(files.iter().map(|file| join(remote, file)).collect());
     // The next request reports a broken connection.
-    let ids: Vec<Option<String>> = session.ask(&request).unwrap_or_default();
+    let ids: Vec<Option<String>> = session.call(&request).unwrap_or_default();
     let differs = |file: &str, id: Option<String>| {
         id.zip(quick_id(&join(&local.path, file)))
             .is_some_and(|(theirs, own)| theirs != own)
     };
-    let title = |file| join(Path::new(&local.title), file).display().to_string();
+    let title = |file| {
+        join(Path::new(&local.display_name), file)
+            .display()
+            .to_string()
+    };
     files
         .iter()
         .zip(ids)
@@ -295,7 +323,7 @@ pub(super) fn build_warnings(
                 .filter(|path| checkout.is_copied_by(name, path))
                 .cloned(),
         );
-        let unsent = some_of(unsent);
+        let unsent = format_list(unsent);
         let what = format!("the build context of {name} lacks {unsent}, which Git does not track");
         warnings.extend((!unsent.is_empty()).then(|| Problem::warning(PART, what).fix(REMEDY)));
     }

@@ -2,14 +2,14 @@
 
 use std::{collections::BTreeSet, time::Instant};
 
-use compose::rules::teardown::{Reason, VolumeFacts};
+use compose::rules::teardown::{KeepReason, VolumeFacts};
 use docker::is_anonymous_volume;
 use problem::{Error, Problem};
-use sys::text::counted;
+use sys::text::pluralize;
 
 use super::{
-    hosts::{Hosts, UNCHANGED},
-    up::together,
+    hosts::{Hosts, NOTHING_CHANGED},
+    up::request_in_parallel,
 };
 use crate::{
     messages::{Request, Teardown},
@@ -38,7 +38,7 @@ pub fn plan(
         .iter()
         .filter_map(|host| host.require_v0_7("`sidecar down`"));
     hosts.problems.extend(outdated);
-    hosts.conclude(UNCHANGED)?;
+    hosts.report_problems(NOTHING_CHANGED)?;
     hosts.lock()?;
     hosts.ask_all(
         &|_| Request::PlanTeardown {
@@ -57,7 +57,9 @@ pub fn plan(
         .collect();
     for host in &hosts.facts {
         unreached.remove(&host.description.name);
-        hosts.problems.extend(host.own(&host.teardown.warnings));
+        hosts
+            .problems
+            .extend(host.label_problems(&host.teardown.warnings));
         hosts.problems.extend(forbidden_deletions(host, checkout));
     }
     hosts.problems.extend(unreached.into_iter().map(|member| {
@@ -67,7 +69,7 @@ pub fn plan(
         )
         .because("that host is skipped, or missing from sidecar.yaml")
     }));
-    hosts.conclude(UNCHANGED)?;
+    hosts.report_problems(NOTHING_CHANGED)?;
     Ok(steps(&hosts.facts))
 }
 
@@ -82,7 +84,7 @@ fn forbidden_deletions(host: &Host, checkout: &Checkout) -> Vec<Problem> {
             ..VolumeFacts::default()
         };
         let verb = match references.volumes.protects(&references.name, volume)? {
-            Reason::External => "calls",
+            KeepReason::External => "calls",
             _ => "may call",
         };
         let what = format!(
@@ -100,10 +102,10 @@ fn forbidden_deletions(host: &Host, checkout: &Checkout) -> Vec<Problem> {
 pub fn run(hosts: &mut Hosts, steps: &[TeardownStep]) -> Result<(), Error> {
     for step in steps {
         let began = Instant::now();
-        together(hosts, &step.requests)?;
+        request_in_parallel(hosts, &step.requests)?;
         for (host, action) in &step.actions {
             let host = &hosts.facts[*host].destination;
-            hosts.reporter.done(host, began, action);
+            hosts.reporter.step_done(host, began, action);
         }
     }
     hosts.close();
@@ -112,7 +114,7 @@ pub fn run(hosts: &mut Hosts, steps: &[TeardownStep]) -> Result<(), Error> {
 
 fn steps(hosts: &[Host]) -> Vec<TeardownStep> {
     let mut steps = Vec::new();
-    for group in schedule::teardown(hosts) {
+    for group in schedule::teardown_order(hosts) {
         let mut step = TeardownStep::default();
         for (index, host) in hosts.iter().enumerate() {
             let mut services = group.clone();
@@ -137,7 +139,7 @@ fn steps(hosts: &[Host]) -> Vec<TeardownStep> {
 }
 
 fn final_actions(teardown: &Teardown) -> impl Iterator<Item = String> {
-    let stand_ins = format!("remove {}", counted(teardown.stand_ins, "stand-in"));
+    let stand_ins = format!("remove {}", pluralize(teardown.stand_ins, "stand-in"));
     let mut actions = Vec::from_iter((teardown.stand_ins > 0).then_some(stand_ins));
     for (action, names) in [
         ("remove the network", &teardown.networks),

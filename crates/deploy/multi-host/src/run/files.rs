@@ -2,17 +2,17 @@
 
 use std::{io, path::Path, thread, time::Instant};
 
-use compose::files::{Manifest, at, content, git};
+use compose::files::{Manifest, content, git, with_path};
 use problem::{Error, Problem};
-use sys::text::{at_most, counted, some_of};
+use sys::text::{format_list, format_list_up_to, pluralize};
 
 use super::{
     hosts::{Hosts, Reporter},
-    meter::Meter,
+    meter::ProgressMeter,
 };
 use crate::{
     messages::{HostFile, Request},
-    plan::{Host, UpOptions, moves::size, variables},
+    plan::{Host, UpOptions, moves::format_size, variables},
     project::Checkout,
     transport::{
         Session,
@@ -56,7 +56,7 @@ fn send(
     manifest: &Manifest,
     reporter: Reporter,
 ) -> Result<Vec<String>, Error> {
-    let lacking: Vec<String> = session.ask(&Request::Offer(manifest.clone()))?;
+    let lacking: Vec<String> = session.call(&Request::Offer(manifest.clone()))?;
     let (began, mut total) = (Instant::now(), 0);
     for path in &lacking {
         // Never send a file that is not in the manifest, whatever the host asks for.
@@ -71,24 +71,28 @@ fn send(
             .symlink_metadata()
             .map_or(0, |file| file.len());
     }
-    let summary = format!("{} ({})", counted(lacking.len(), "file"), size(total));
+    let summary = format!(
+        "{} ({})",
+        pluralize(lacking.len(), "file"),
+        format_size(total)
+    );
     let is_shown = total >= SHOWN_BYTES_MIN || lacking.len() >= SHOWN_FILES_MIN;
-    let mut meter = Meter::new(reporter, &session.destination, PART, total);
+    let mut meter = ProgressMeter::new(reporter, &session.destination, PART, total);
     if is_shown {
-        meter.say(&format!("uploading {summary}"));
+        meter.print_status(&format!("uploading {summary}"));
     }
     for path in &lacking {
         let mut file = content::open(&checkout.source(path))?;
         let mut next = || {
-            let chunk = next_chunk(&mut file).map_err(at(path.as_ref()))?;
+            let chunk = next_chunk(&mut file).map_err(with_path(path.as_ref()))?;
             meter.add(chunk.len(), "uploaded");
             Ok(chunk)
         };
         stream(&mut next, &mut |frame| session.send(frame))?;
     }
-    session.answer::<()>()?;
+    session.read_response::<()>()?;
     if is_shown || meter.has_reported() {
-        reporter.done(
+        reporter.step_done(
             &session.destination,
             began,
             &format!("{PART}: upload {summary}"),
@@ -103,7 +107,7 @@ pub(super) fn conflicts(host: &Host, checkout: &Checkout, options: &UpOptions) -
     let mut errors = Vec::new();
     for conflict in &host.report.conflicts {
         let is_settled = (conflict.is_of_other_sender && options.replace_secrets)
-            || git::has(&checkout.root, &conflict.id);
+            || git::has_object(&checkout.root, &conflict.id);
         errors.extend((!is_settled).then(|| conflict.problem.clone()));
     }
     let was_deleted = |file: &&HostFile| {
@@ -138,7 +142,7 @@ pub(super) fn incomplete_submodules(
     };
     let problem = Problem::failed(
         PART,
-        format!("the content of {} cannot be uploaded", some_of(&gaps)),
+        format!("the content of {} cannot be uploaded", format_list(&gaps)),
     )
     .because("a submodule is incomplete, or an embedded repository is no submodule")
     .fix(
@@ -149,18 +153,18 @@ pub(super) fn incomplete_submodules(
     Ok(Some(if gaps.iter().any(is_harmful) {
         problem
     } else {
-        problem.demoted()
+        problem.into_warning()
     }))
 }
 
 /// Prints the changes that are not visible in any commit.
-pub(super) fn announce(hosts: &Hosts, checkout: &Checkout, manifest: &Manifest) {
+pub(super) fn print_untracked_changes(hosts: &Hosts, checkout: &Checkout, manifest: &Manifest) {
     for host in &hosts.facts {
         let print = |title: &str, names: &[String], limit| {
             if !names.is_empty() {
                 (hosts.reporter.line)(
                     &host.destination,
-                    &format!("{title}: {}", at_most(names, limit)),
+                    &format!("{title}: {}", format_list_up_to(names, limit)),
                 );
             }
         };
@@ -171,12 +175,12 @@ pub(super) fn announce(hosts: &Hosts, checkout: &Checkout, manifest: &Manifest) 
         );
         print(
             "new or changed variables",
-            &variables::changed(host, &manifest.environment),
+            &variables::changed_variables(host, &manifest.environment),
             usize::MAX,
         );
         print(
             "stored variables that are reused",
-            &variables::reused(host, &manifest.environment, &checkout.references),
+            &variables::reused_variables(host, &manifest.environment, &checkout.references),
             usize::MAX,
         );
         print("files to delete", &host.report.deletions, DELETIONS_MAX);

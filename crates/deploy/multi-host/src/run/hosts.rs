@@ -2,19 +2,19 @@
 
 use std::time::Instant;
 
-use compose::output::{self, Sign};
+use compose::output::{self, StepStatus};
 use problem::{Error, Problem, Severity};
 use serde::de::DeserializeOwned;
 
 use super::interruption::Interruption;
 use crate::{
-    messages::{Opening, Request},
+    messages::{Request, SessionOptions},
     plan::{Host, membership},
-    project::{Checkout, settings::unknown},
+    project::{Checkout, settings::unknown_name_message},
     transport::{Session, ssh::Printer},
 };
 
-pub const UNCHANGED: &str = "nothing was changed";
+pub const NOTHING_CHANGED: &str = "nothing was changed";
 
 /// Callbacks through which the client prints a run's output.
 #[derive(Debug, Clone, Copy)]
@@ -26,12 +26,15 @@ pub struct Reporter {
 }
 
 impl Reporter {
-    pub(super) fn done(self, host: &str, began: Instant, action: &str) {
-        (self.line)(host, &output::step(Sign::Done, began.elapsed(), action));
+    pub(super) fn step_done(self, host: &str, began: Instant, action: &str) {
+        (self.line)(
+            host,
+            &output::format_step(StepStatus::Done, began.elapsed(), action),
+        );
     }
 
     pub(super) fn note(self, host: &str, text: &str) {
-        (self.line)(host, &output::note(text));
+        (self.line)(host, &output::format_note(text));
     }
 }
 
@@ -49,23 +52,23 @@ pub struct Hosts {
     pub interruption: Interruption,
 }
 
-pub fn opening(checkout: &Checkout) -> Opening {
-    Opening {
+pub fn session_options(checkout: &Checkout) -> SessionOptions {
+    SessionOptions {
         project: checkout.references.name.clone(),
         base: checkout.references.base.clone(),
-        ..Opening::default()
+        ..SessionOptions::default()
     }
 }
 
 /// Returns the SSH destination that `word` names, with or without the user part.
-pub fn named<'a>(checkout: &'a Checkout, word: &str) -> Result<&'a str, Error> {
+pub fn find_destination<'a>(checkout: &'a Checkout, word: &str) -> Result<&'a str, Error> {
     let all = destinations(&checkout.settings.hosts);
     let found = all
         .iter()
         .find(|destination| **destination == word || destination.rsplit('@').next() == Some(word));
     found
         .copied()
-        .ok_or_else(|| Error::usage(unknown("host", word, &all)))
+        .ok_or_else(|| Error::usage(unknown_name_message("host", word, &all)))
 }
 
 fn destinations(hosts: &[(String, Vec<String>)]) -> Vec<&str> {
@@ -88,11 +91,11 @@ impl Hosts {
             reporter,
         };
         if checkout.settings.hosts.is_empty() || checkout.references.name.is_empty() {
-            hosts.conclude(UNCHANGED)?;
+            hosts.report_problems(NOTHING_CHANGED)?;
         }
         let mut listed = checkout.settings.hosts.clone();
         for word in skip {
-            let skipped = named(checkout, word)?;
+            let skipped = find_destination(checkout, word)?;
             listed.retain(|(destination, _)| destination != skipped);
         }
         if listed.is_empty() {
@@ -159,7 +162,7 @@ impl Hosts {
         let outcomes = all
             .map(|(host, session)| {
                 if answers(host) {
-                    keep(host, session.answer()?);
+                    keep(host, session.read_response()?);
                     session.revision = host.description.revision;
                 }
                 Ok(())
@@ -175,12 +178,12 @@ impl Hosts {
         if !name_conflicts.is_empty() {
             // A machine that is listed twice would wait for its own lock.
             self.problems.extend(name_conflicts);
-            return self.conclude(UNCHANGED);
+            return self.report_problems(NOTHING_CHANGED);
         }
         let mut order: Vec<_> = self.facts.iter().zip(&mut self.sessions).collect();
         order.sort_by_key(|(host, _)| &host.description.name);
         for (_, session) in order {
-            session.ask::<bool>(&Request::Lock).map_err(with_host)?;
+            session.call::<bool>(&Request::Lock).map_err(with_host)?;
         }
         // Even without a wait, another run may have finished since the login.
         self.describe();
@@ -218,7 +221,7 @@ impl Hosts {
     }
 
     /// Prints the problems, and fails with this text unless all are warnings.
-    pub fn conclude(&mut self, text: &str) -> Result<(), Error> {
+    pub fn report_problems(&mut self, text: &str) -> Result<(), Error> {
         let has_errors = self.has_errors();
         let mut problems = std::mem::take(&mut self.problems);
         problems.retain(|problem| {

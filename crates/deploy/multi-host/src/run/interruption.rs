@@ -4,11 +4,11 @@
 use std::sync::{Arc, Mutex};
 
 use compose::{options::StageKind, rules::Action};
-use sys::{lock, text::some_of};
+use sys::{lock, text::format_list};
 
 use crate::{
     plan::{Host, RunStep},
-    transport::session::Input,
+    transport::session::InputCloser,
 };
 
 #[derive(Debug, Clone, Default)]
@@ -16,14 +16,14 @@ pub struct Interruption(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    inputs: Vec<Arc<dyn Input>>,
+    inputs: Vec<Arc<dyn InputCloser>>,
     /// Describes what an interruption would undo at this moment.
     effect: Option<String>,
     is_requested: bool,
 }
 
 impl Interruption {
-    pub(super) fn add(&self, input: Arc<dyn Input>) {
+    pub(super) fn add(&self, input: Arc<dyn InputCloser>) {
         lock(&self.0).inputs.push(input);
     }
 
@@ -55,14 +55,14 @@ fn effect(step: &RunStep, hosts: &[Host]) -> Option<String> {
         RunStep::Copy(_) => None,
         RunStep::Move(planned) => Some(format!(
             "cancelling the move, and restarting {} on {}",
-            some_of(&planned.services),
+            format_list(&planned.services),
             hosts[planned.from].destination
         )),
         RunStep::Release(stages) => {
             let (host, stage) = stages
                 .iter()
                 .find(|(_, stage)| stage.kind == StageKind::Release)?;
-            let (host, services) = (&hosts[*host], some_of(&stage.subjects));
+            let (host, services) = (&hosts[*host], format_list(&stage.subjects));
             Some(match host.action(stage.subjects.first()?) {
                 Some(Action::Run) | None => format!(
                     "stopping, but {services} keeps running on {}",

@@ -2,17 +2,17 @@
 
 use super::hosts::Hosts;
 use crate::{
-    messages::{LogSelection, Request, Revision},
+    messages::{LogSelection, ProtocolRevision, Request},
     plan::Host,
 };
 
 /// Number of consecutive idle responses after which following stops. They span the gap of a
 /// `docker restart`.
-const IDLE_ANSWERS: usize = 4;
+const IDLE_RESPONSES_MAX: usize = 4;
 
 pub fn show(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
     hosts.ask_all(
-        &|host| with_compose(host, project, selection, false),
+        &|host| compose_logs_request(host, project, selection, false),
         &mut |_, ()| {},
     );
 }
@@ -20,12 +20,12 @@ pub fn show(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
 /// Follows the logs until no host runs one of the services or deploys the project. A service may
 /// move, so all hosts stay connected until then.
 pub fn follow(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
-    let is_recent = |host: &Host| host.description.revision >= Revision::V0_8;
+    let is_recent = |host: &Host| host.description.revision >= ProtocolRevision::V0_8;
     hosts.request_some(&|host| !is_recent(host), &|host| {
-        with_compose(host, project, selection, true)
+        compose_logs_request(host, project, selection, true)
     });
     let mut idle = 0;
-    while idle < IDLE_ANSWERS {
+    while idle < IDLE_RESPONSES_MAX {
         idle += 1;
         hosts.ask_some(
             &is_recent,
@@ -40,7 +40,12 @@ pub fn follow(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
     hosts.collect(&|host| !is_recent(host), &mut |_, ()| {});
 }
 
-fn with_compose(host: &Host, project: &str, selection: &LogSelection, follows: bool) -> Request {
+fn compose_logs_request(
+    host: &Host,
+    project: &str,
+    selection: &LogSelection,
+    follows: bool,
+) -> Request {
     let mut flags = vec![
         format!("--follow={follows}"),
         format!("--timestamps={}", selection.timestamps),

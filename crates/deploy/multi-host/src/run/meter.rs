@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant};
 
 use super::hosts::Reporter;
-use crate::plan::moves::size;
+use crate::plan::moves::format_size;
 
 /// Interval between progress lines when the output is not a terminal.
 const PIPE_INTERVAL: Duration = Duration::from_secs(5);
 const TERMINAL_INTERVAL: Duration = Duration::from_millis(250);
 
-pub(super) struct Meter<'a> {
+pub(super) struct ProgressMeter<'a> {
     reporter: Reporter,
     host: String,
     subject: &'a str,
@@ -19,7 +19,7 @@ pub(super) struct Meter<'a> {
     reported: Option<Instant>,
 }
 
-impl<'a> Meter<'a> {
+impl<'a> ProgressMeter<'a> {
     pub(super) fn new(reporter: Reporter, host: &str, subject: &'a str, total: u64) -> Self {
         Self {
             reporter,
@@ -32,7 +32,7 @@ impl<'a> Meter<'a> {
         }
     }
 
-    pub(super) fn say(&self, text: &str) {
+    pub(super) fn print_status(&self, text: &str) {
         (self.reporter.line)(&self.host, &format!("… {}: {text}", self.subject));
     }
 
@@ -51,11 +51,14 @@ impl<'a> Meter<'a> {
         // An archive can be larger than its files.
         let total = self.done.max(self.total).max(1);
         let millis = u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let (percent, rate) = (self.done * 100 / total, size(self.done * 1000 / millis));
-        self.say(&format!(
+        let (percent, rate) = (
+            self.done * 100 / total,
+            format_size(self.done * 1000 / millis),
+        );
+        self.print_status(&format!(
             "{} of {} {verb} ({percent}%, {rate}/s)",
-            size(self.done),
-            size(total)
+            format_size(self.done),
+            format_size(total)
         ));
         self.reported = Some(Instant::now());
     }

@@ -6,39 +6,41 @@ use problem::{Error, Problem};
 
 use super::{
     hosts::{Hosts, Reporter},
-    meter::Meter,
+    meter::ProgressMeter,
 };
 use crate::{
-    messages::{Digest, Extent, Request, Revision},
+    messages::{DiskUsage, MountDigest, ProtocolRevision, Request},
     plan::{
         Move, UpOptions,
         inputs::InputCopy,
-        moves::{Location, Storage, Transfer, size},
+        moves::{Location, Storage, Transfer, format_size},
         rollback::FailedRun,
     },
     transport::{Session, frames::stream},
 };
 
 impl Storage for Vec<Session> {
-    fn measure(&mut self, Location { host, mount }: Location<'_>) -> Result<Extent, Error> {
-        self[host].ask(&Request::Measure(mount.clone()))
+    fn measure(&mut self, Location { host, mount }: Location<'_>) -> Result<DiskUsage, Error> {
+        self[host].call(&Request::Measure(mount.clone()))
     }
 
-    fn digest(&mut self, Location { host, mount }: Location<'_>) -> Option<Digest> {
-        if self[host].revision < Revision::V0_8 {
+    fn digest(&mut self, Location { host, mount }: Location<'_>) -> Option<MountDigest> {
+        if self[host].revision < ProtocolRevision::V0_8 {
             return None;
         }
-        self[host].ask(&Request::Digest(mount.clone())).ok()
+        self[host].call(&Request::Digest(mount.clone())).ok()
     }
 
     fn is_shared(&mut self, source: Location<'_>, target: Location<'_>) -> Option<bool> {
         let [from, to] = self.get_disjoint_mut([source.host, target.host]).ok()?;
-        if from.revision.min(to.revision) < Revision::V0_7 {
+        if from.revision.min(to.revision) < ProtocolRevision::V0_7 {
             return None;
         }
-        let name = from.ask(&Request::CreateProbe(source.mount.clone())).ok()?;
-        let is_found = to.ask(&Request::FindProbe(target.mount.clone(), name));
-        from.ask::<()>(&Request::RemoveProbe).and(is_found).ok()
+        let name = from
+            .call(&Request::CreateProbe(source.mount.clone()))
+            .ok()?;
+        let is_found = to.call(&Request::FindProbe(target.mount.clone(), name));
+        from.call::<()>(&Request::RemoveProbe).and(is_found).ok()
     }
 }
 
@@ -54,17 +56,17 @@ pub(super) fn run(hosts: &mut Hosts, planned: &Move) -> Result<(), Error> {
     let mut done = |action: &str| {
         hosts
             .reporter
-            .done(&old_host, began, &format!("{services}: {action}"));
+            .step_done(&old_host, began, &format!("{services}: {action}"));
         began = Instant::now();
     };
     let mut steps = || {
-        from.ask::<()>(&Request::Stop(planned.services.clone()))?;
+        from.call::<()>(&Request::Stop(planned.services.clone()))?;
         done("stop for the move");
         for transfer in &planned.transfers {
             copy(from, to, transfer, hosts.reporter)?;
             done(&describe_copy(transfer, to));
         }
-        from.ask::<()>(&Request::MoveHome(home.clone()))?;
+        from.call::<()>(&Request::MoveHome(home.clone()))?;
         done(&format!("make {home} its home"));
         hosts.reporter.note(
             &old_host,
@@ -92,7 +94,7 @@ pub(super) fn copy_input(hosts: &mut Hosts, planned: &InputCopy) -> Result<(), E
         transfer.source.service,
         describe_copy(transfer, to)
     );
-    hosts.reporter.done(&from.destination, began, &action);
+    hosts.reporter.step_done(&from.destination, began, &action);
     Ok(())
 }
 
@@ -100,7 +102,7 @@ fn describe_copy(Transfer { source, bytes, .. }: &Transfer, to: &Session) -> Str
     format!(
         "copy {} ({}) to {}, and compare the checksums",
         source.source,
-        size(*bytes),
+        format_size(*bytes),
         to.destination
     )
 }
@@ -115,17 +117,21 @@ fn copy(
     from.request(&Request::Send(source.clone()));
     to.request(&Request::Receive(transfer.target.clone()));
     let name = &source.source;
-    let mut meter = Meter::new(reporter, &from.destination, name, total);
-    meter.say(&format!("copying {} to {}", size(total), to.destination));
+    let mut meter = ProgressMeter::new(reporter, &from.destination, name, total);
+    meter.print_status(&format!(
+        "copying {} to {}",
+        format_size(total),
+        to.destination
+    ));
     let mut next = || {
         from.chunk()
             .inspect(|chunk| meter.add(chunk.len(), "copied"))
     };
     stream(&mut next, &mut |frame| to.send(frame))?;
     if meter.has_reported() {
-        meter.say("verifying the copy");
+        meter.print_status("verifying the copy");
     }
-    if from.answer::<String>()? != to.answer::<String>()? {
+    if from.read_response::<String>()? != to.read_response::<String>()? {
         let what = format!("the copy of {name} differs from the original");
         let problem = Problem::failed(&to.destination, what);
         return Err(problem
@@ -142,7 +148,7 @@ pub(super) fn roll_back(
     options: &UpOptions,
 ) -> Vec<String> {
     let (mut sentences, mut reverted, mut to_recreate) = (Vec::new(), Vec::new(), Vec::new());
-    for planned in run.unconfirmed(&hosts.facts) {
+    for planned in run.unconfirmed_moves(&hosts.facts) {
         match revert(hosts, planned) {
             Ok(without_container) => {
                 reverted.push(planned);
@@ -160,7 +166,7 @@ pub(super) fn roll_back(
     }
     let mut still_down = Vec::new();
     for (host, session) in hosts.sessions.iter_mut().enumerate() {
-        let Some(mut stage) = run.repair(&hosts.facts, host, &reverted) else {
+        let Some(mut stage) = run.repair_stage(&hosts.facts, host, &reverted) else {
             continue;
         };
         stage.subjects = to_recreate
@@ -168,7 +174,7 @@ pub(super) fn roll_back(
             .filter(|name| stage.services.contains(name))
             .cloned()
             .collect();
-        if let Err(error) = session.ask::<()>(&Request::Release(options.request(stage.clone()))) {
+        if let Err(error) = session.call::<()>(&Request::Release(options.request(stage.clone()))) {
             (hosts.reporter.problems)(&[*error.problem]);
             still_down.extend(stage.subjects);
         }
@@ -201,7 +207,7 @@ fn revert(hosts: &mut Hosts, planned: &Move) -> Result<Vec<String>, String> {
     let failed =
         |Error { problem, .. }| format!("was not fully rolled back ({}: {problem})", problem.part);
     if !hosts.sessions[planned.to]
-        .ask::<bool>(&Request::AbortMove(services.clone()))
+        .call::<bool>(&Request::AbortMove(services.clone()))
         .map_err(failed)?
     {
         return Err(
@@ -210,9 +216,9 @@ fn revert(hosts: &mut Hosts, planned: &Move) -> Result<Vec<String>, String> {
     }
     let old = &mut hosts.sessions[planned.from];
     let without_container = old
-        .ask(&Request::RevertMove(services.clone()))
+        .call(&Request::RevertMove(services.clone()))
         .map_err(failed)?;
-    hosts.reporter.done(
+    hosts.reporter.step_done(
         &old.destination,
         began,
         &format!("{}: roll back the move", services.join(", ")),

@@ -4,29 +4,29 @@
 use compose::{
     files::{Manifest, git},
     options::Stage,
-    rules::{Code, FailedCheck},
+    rules::{CheckCode, FailedCheck},
 };
 use problem::{Error, Problem};
 
 use super::{
-    comparison::{self, Comparison},
+    comparison::{self, MountComparison},
     files,
-    hosts::{Hosts, UNCHANGED},
+    hosts::{Hosts, NOTHING_CHANGED},
 };
 use crate::{
-    messages::{Request, Revision, compat},
+    messages::{ProtocolRevision, Request, compat},
     name,
     plan::{
-        Host, Joining, Move, RunStep, UpOptions, data,
+        Host, JoinPlan, Move, RunStep, UpOptions, data,
         inputs::InputCopy,
         membership, placement, schedule, variables,
-        versions::{Run, Versions},
+        versions::{VersionInputs, Versions},
     },
     project::{Checkout, NameSource},
 };
 
-pub(super) struct Checked {
-    pub(super) joining: Joining,
+pub(super) struct PreflightResult {
+    pub(super) joining: JoinPlan,
     /// The checksum of the uploaded files.
     pub(super) checksum: String,
     pub(super) transfers: Transfers,
@@ -52,11 +52,11 @@ impl Transfers {
 }
 
 /// Runs all preflight checks, and prints all errors at once. On success, no host was dropped.
-pub(super) fn all(
+pub(super) fn run_all(
     hosts: &mut Hosts,
     checkout: &Checkout,
     options: &UpOptions,
-) -> Result<Checked, Error> {
+) -> Result<PreflightResult, Error> {
     let (settings, project) = (&checkout.settings, &checkout.references.name);
     if settings.name.is_none() {
         hosts.problems.extend(name::conflict_with_shell(checkout));
@@ -64,15 +64,17 @@ pub(super) fn all(
     hosts.lock()?;
     let joining = membership::plan(&hosts.facts, &mut hosts.problems);
     for &host in joining.inviter.iter().chain(&joining.joiners) {
-        let outcome = hosts.sessions[host].ask::<()>(&Request::RequireRoot);
+        let outcome = hosts.sessions[host].call::<()>(&Request::RequireRoot);
         hosts
             .problems
             .extend(outcome.err().map(|error| *error.problem));
     }
     if checkout.references.name_source == NameSource::Directory {
-        hosts
-            .problems
-            .extend(placement::renamed_project(&hosts.facts, project, settings));
+        hosts.problems.extend(placement::check_renamed_project(
+            &hosts.facts,
+            project,
+            settings,
+        ));
     }
 
     if !settings.environment.is_empty() {
@@ -85,8 +87,8 @@ pub(super) fn all(
     let manifest = checkout.manifest()?;
     hosts.problems.extend(checkout.omissions(&manifest)?);
     files::send_to_all(hosts, checkout, &manifest);
-    placement::choose(&mut hosts.facts, settings, options);
-    request_reports(hosts, options, Revision::default());
+    placement::assign_placements(&mut hosts.facts, settings, options);
+    request_reports(hosts, options, ProtocolRevision::default());
     let versions = compare_versions(hosts, checkout, &manifest, options);
     let (facts, problems) = (&hosts.facts, &mut hosts.problems);
     let wrong_names = placement::check_names(facts, settings, options);
@@ -99,7 +101,7 @@ pub(super) fn all(
         &manifest.environment,
         &checkout.references,
     ));
-    let unlisted = placement::unlisted(facts, project);
+    let unlisted = placement::unlisted_hosts_warning(facts, project);
     if facts.len() + options.skip.len() >= settings.hosts.len() {
         problems.extend(unlisted.clone());
     }
@@ -111,12 +113,12 @@ pub(super) fn all(
         }
     }
     for host in facts {
-        problems.extend(host.own(&files::conflicts(host, checkout, options)));
+        problems.extend(host.label_problems(&files::conflicts(host, checkout, options)));
     }
-    problems.extend(placement::empty_starts(facts, options));
+    problems.extend(placement::check_empty_starts(facts, options));
     let build_warnings = comparison::build_warnings(facts, checkout, &manifest, options);
     problems.extend_from_slice(&build_warnings);
-    let comparison = Comparison {
+    let comparison = MountComparison {
         checkout,
         manifest: &manifest,
         options,
@@ -125,11 +127,11 @@ pub(super) fn all(
     if !wrong_names.is_empty() {
         // Stop here, or the data checks would complain about a placement that the user did not
         // intend.
-        hosts.conclude(UNCHANGED)?;
+        hosts.report_problems(NOTHING_CHANGED)?;
     }
-    let transfers = check_data(hosts, project, options, failed_checks, UNCHANGED)?;
-    files::announce(hosts, checkout, &manifest);
-    Ok(Checked {
+    let transfers = check_data(hosts, project, options, failed_checks, NOTHING_CHANGED)?;
+    files::print_untracked_changes(hosts, checkout, &manifest);
+    Ok(PreflightResult {
         checksum: manifest.checksum(),
         joining,
         transfers,
@@ -147,11 +149,11 @@ fn compare_versions(
 ) -> Versions {
     let image_variables = &checkout.references.image_variables;
     hosts.ask_some(
-        &|host| host.description.revision >= Revision::V0_8,
+        &|host| host.description.revision >= ProtocolRevision::V0_8,
         &|_| Request::ImageHistory(image_variables.keys().cloned().collect()),
         &mut |host, history| host.image_history = history,
     );
-    let run = Run {
+    let run = VersionInputs {
         hosts: &hosts.facts,
         options,
         shell: &manifest.environment,
@@ -167,7 +169,7 @@ pub(super) fn after_join(
     project: &str,
     options: &UpOptions,
 ) -> Result<Transfers, Error> {
-    request_reports(hosts, options, Revision::V0_7);
+    request_reports(hosts, options, ProtocolRevision::V0_7);
     check_data(
         hosts,
         project,
@@ -178,7 +180,7 @@ pub(super) fn after_join(
 }
 
 /// Asks the hosts with at least this protocol revision to check their part of the deploy.
-fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: Revision) {
+fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: ProtocolRevision) {
     let request = |host: &Host| {
         Request::Check(options.request(Stage {
             services: host.placement.clone(),
@@ -191,7 +193,7 @@ fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: Revision) {
         host.report = report;
         for check in &mut host.report.failed_checks {
             check.problem.part.clone_from(&host.destination);
-            if check.id.code == Code::Separation {
+            if check.id.code == CheckCode::Separation {
                 // Make the paths relative: both hosts report this check, and only identical texts
                 // are deduplicated.
                 check.problem.what = check
@@ -200,10 +202,10 @@ fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: Revision) {
                     .replace(&format!(" {}/", host.description.directory), " ./");
             }
         }
-        if host.description.revision < Revision::V0_7 {
+        if host.description.revision < ProtocolRevision::V0_7 {
             compat::upgrade_report(&mut host.report);
         }
-        if host.description.revision < Revision::V0_8 {
+        if host.description.revision < ProtocolRevision::V0_8 {
             compat::reword_force(&mut host.report, options.advice());
         }
     });
@@ -231,7 +233,7 @@ fn check_data(
     for check in failed_checks {
         hosts.problems.push(check.into_problem(options));
     }
-    hosts.conclude(&format!("{state}{hint}"))?;
+    hosts.report_problems(&format!("{state}{hint}"))?;
     Ok(Transfers {
         copies: plan.copies,
         moves: plan.moves,

@@ -17,7 +17,7 @@ use proptest::{
 };
 use sys::lock;
 
-use self::fake::{Fault, HOSTS, World};
+use self::fake::{FakeCluster, Fault, HOSTS};
 use super::{
     down,
     hosts::{Hosts, Reporter},
@@ -49,7 +49,11 @@ impl Scenario {
         }
     }
 
-    fn up(&self, world: &World, fault: Option<(Fault, usize)>) -> (World, Result<(), Error>) {
+    fn up(
+        &self,
+        world: &FakeCluster,
+        fault: Option<(Fault, usize)>,
+    ) -> (FakeCluster, Result<(), Error>) {
         let mut options = UpOptions::default();
         options.deploy.move_data = true;
         options.deploy.timeout = Some(Duration::ZERO);
@@ -62,10 +66,10 @@ impl Scenario {
 
     fn run(
         &self,
-        world: &World,
+        world: &FakeCluster,
         fault: Option<(Fault, usize)>,
         command: impl FnOnce(&mut Hosts) -> Result<(), Error>,
-    ) -> (World, Result<(), Error>) {
+    ) -> (FakeCluster, Result<(), Error>) {
         let world = Arc::new(Mutex::new(world.begin_run(self.version, fault)));
         let reporter = Reporter {
             is_live: false,
@@ -80,7 +84,7 @@ impl Scenario {
         (lock(&world).clone(), outcome)
     }
 
-    fn is_deployed(&self, world: &World) -> bool {
+    fn is_deployed(&self, world: &FakeCluster) -> bool {
         let mut hosts = self.checkout.settings.hosts.iter().zip(&world.hosts);
         hosts.all(|((_, listed), host)| {
             host.running
@@ -101,7 +105,7 @@ fn failure_or_disconnect_at_any_request_is_reported_and_repaired() {
         Scenario::new("n1: [web], n2: [db]", 3),
         Scenario::new("n1: [], n2: [web, db]", 3),
     ];
-    let (mut world, mut failures) = (World::default(), 0);
+    let (mut world, mut failures) = (FakeCluster::default(), 0);
     for scenario in scenarios {
         let (deployed, outcome) = scenario.up(&world, None);
         assert_eq!(outcome, Ok(()));
@@ -131,7 +135,7 @@ fn failure_or_disconnect_at_any_request_is_reported_and_repaired() {
 
 #[test]
 fn database_that_fails_on_its_new_host_returns_to_the_old_one() {
-    let (world, _) = Scenario::new("n1: [web, db], n2: []", 1).up(&World::default(), None);
+    let (world, _) = Scenario::new("n1: [web, db], n2: []", 1).up(&FakeCluster::default(), None);
     let moved = Scenario::new("n1: [web], n2: [db]", 1);
     let mut requests = moved.up(&world, None).0.requests.into_iter();
     let check = requests
@@ -154,9 +158,9 @@ fn database_that_fails_on_its_new_host_returns_to_the_old_one() {
 #[test]
 fn down_reports_a_fault_at_any_request_and_can_be_repeated() {
     let scenario = Scenario::new("n1: [web, db], n2: [web]", 1);
-    let (deployed, _) = scenario.up(&World::default(), None);
+    let (deployed, _) = scenario.up(&FakeCluster::default(), None);
     for removes_volumes in [false, true] {
-        let down = |world: &World, fault| {
+        let down = |world: &FakeCluster, fault| {
             scenario.run(world, fault, |hosts| {
                 let steps = down::plan(hosts, &scenario.checkout, removes_volumes)?;
                 down::run(hosts, &steps)
@@ -190,9 +194,9 @@ const BROKEN_STATES: &[RunState] = &[
     RunState::Paused,
 ];
 
-fn is_status_quiet(world: &World) -> bool {
+fn is_status_quiet(world: &FakeCluster) -> bool {
     let mut statuses = world.hosts.iter().flat_map(|host| host.compare("", false));
-    statuses.all(|status| status.lasting_difference().is_none())
+    statuses.all(|status| status.persistent_difference().is_none())
 }
 
 proptest! {
@@ -206,7 +210,7 @@ proptest! {
         disconnects in prop::bool::weighted(0.2),
         moment in any::<Index>(),
     ) {
-        let (world, _) = Scenario::new(before, 1).up(&World::default(), None);
+        let (world, _) = Scenario::new(before, 1).up(&FakeCluster::default(), None);
         let scenario = Scenario::new(after, version);
         let requests = scenario.up(&world, None).0.requests;
         let begun = 1 + requests.iter().rposition(|(_, text)| text.starts_with("Begin")).unwrap();

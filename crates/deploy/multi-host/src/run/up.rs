@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use compose::{
     options::{Stage, StageKind},
     output::StopFirst,
-    rules::verification::Scope,
+    rules::verification::VerificationScope,
 };
 use deploy_state::ProjectRevision;
 use problem::{Code, Error, Exit, Problem};
@@ -13,15 +13,15 @@ use problem::{Code, Error, Exit, Problem};
 use super::{
     hosts::{Hosts, with_host},
     moves,
-    preflight::{self, Checked},
+    preflight::{self, PreflightResult},
     verify,
 };
 use crate::{
-    messages::{Request, Revision, Work},
+    messages::{HostWork, ProtocolRevision, Request},
     plan::{
-        Joining, RunStep, UpOptions,
+        JoinPlan, RunStep, UpOptions,
         already_failing::AlreadyFailing,
-        moves::{image_warnings, redirections},
+        moves::{check_data_paths, image_warnings},
         rollback::FailedRun,
         versions::Versions,
     },
@@ -32,7 +32,7 @@ use crate::{
 #[derive(Debug)]
 pub struct RunPlan {
     pub revision: ProjectRevision,
-    pub joining: Joining,
+    pub joining: JoinPlan,
     pub steps: Vec<RunStep>,
     pub versions: Versions,
 }
@@ -43,13 +43,13 @@ pub fn prepare(
     checkout: &Checkout,
     options: &UpOptions,
 ) -> Result<RunPlan, Error> {
-    let Checked {
+    let PreflightResult {
         checksum,
         joining,
         transfers,
         versions,
         build_warnings,
-    } = preflight::all(hosts, checkout, options)?;
+    } = preflight::run_all(hosts, checkout, options)?;
     hosts.ask_all(&|_| Request::Prepare, &mut |host, work| host.work = work);
     // Repeat the warning, which the build output has scrolled off the screen.
     if let Some(warning) = build_warnings.first() {
@@ -62,17 +62,19 @@ pub fn prepare(
         }
     }
     for host in &hosts.facts {
-        hosts.problems.extend(host.own(&host.work.warnings));
+        hosts
+            .problems
+            .extend(host.label_problems(&host.work.warnings));
     }
-    hosts.conclude("no container was changed")?;
+    hosts.report_problems("no container was changed")?;
     for planned in transfers.moves.iter().filter(|_| options.deploy.move_data) {
         hosts.problems.extend(image_warnings(planned, &hosts.facts));
-        let refusals = redirections(planned, &hosts.facts).into_iter();
+        let refusals = check_data_paths(planned, &hosts.facts).into_iter();
         hosts
             .problems
             .extend(refusals.map(|check| check.into_problem(&options.deploy)));
     }
-    hosts.conclude("no container was changed")?;
+    hosts.report_problems("no container was changed")?;
     show_notes(hosts);
     let steps = transfers.schedule(&hosts.facts, options);
     let revision = ProjectRevision {
@@ -89,7 +91,7 @@ pub fn prepare(
 
 /// Prints each informational note once, for all hosts to which it applies.
 fn show_notes(hosts: &Hosts) {
-    let show = |text: &str, applies: &dyn Fn(&Work) -> bool| {
+    let show = |text: &str, applies: &dyn Fn(&HostWork) -> bool| {
         let concerned = hosts.facts.iter().filter(|host| applies(&host.work));
         hosts.reporter.note(
             &Vec::from_iter(concerned.map(|host| &*host.destination)).join(", "),
@@ -120,17 +122,17 @@ pub fn join(
     // A single host needs an invitation too, which gives it a key.
     for number in 0..joining.joiners.len().max(1) {
         let line = hosts.sessions[inviter]
-            .ask(&Request::Invite)
+            .call(&Request::Invite)
             .map_err(with_host)?;
         if let Some(&joiner) = joining.joiners.get(number) {
             hosts.sessions[joiner]
-                .ask::<()>(&Request::Join(line))
+                .call::<()>(&Request::Join(line))
                 .map_err(with_host)?;
         }
     }
     // Each host responds only once its restarted agent is ready.
     hosts.describe();
-    hosts.conclude("no container was changed")?;
+    hosts.report_problems("no container was changed")?;
     if joining.joiners.is_empty() {
         return Ok(());
     }
@@ -159,9 +161,12 @@ pub fn run(
     }
     if !failing.is_empty() {
         // Give the other services their full timeout, so that the summary can report on them.
-        verify::require(hosts, Scope::Placed, options)?;
+        verify::wait_until_stable(hosts, VerificationScope::Placed, options)?;
     }
-    let outcome = deferred.map_or_else(|| verify::require(hosts, Scope::All, options), Err);
+    let outcome = deferred.map_or_else(
+        || verify::wait_until_stable(hosts, VerificationScope::All, options),
+        Err,
+    );
     if let Err(error) = outcome {
         let statuses = verify::statuses(&hosts.facts);
         if error.exit == Exit::Unhealthy && failing.are_others_deployed(&statuses) {
@@ -187,8 +192,9 @@ fn run_steps(
         if failing.skips(step) {
             continue;
         }
-        let checked =
-            scope_before(step).map_or(Ok(()), |scope| verify::require(hosts, scope, options));
+        let checked = scope_before(step).map_or(Ok(()), |scope| {
+            verify::wait_until_stable(hosts, scope, options)
+        });
         let failed = checked.is_ok().then_some(step);
         let Err(error) = checked.and_then(|()| run_step(hosts, step, options)) else {
             continue;
@@ -218,9 +224,9 @@ fn record_success(hosts: &mut Hosts, versions: &Versions, options: &UpOptions) {
         covers_all_hosts: options.skip.is_empty(),
     };
     let recent = (0..hosts.facts.len())
-        .filter(|host| hosts.facts[*host].description.revision >= Revision::V0_8);
+        .filter(|host| hosts.facts[*host].description.revision >= ProtocolRevision::V0_8);
     let requests = Vec::from_iter(recent.map(|host| (host, request())));
-    if let Err(error) = together(hosts, &requests) {
+    if let Err(error) = request_in_parallel(hosts, &requests) {
         (hosts.reporter.problems)(&[Problem::warning(
             "variables",
             "cannot record this deploy for a later rollback",
@@ -230,14 +236,14 @@ fn record_success(hosts: &mut Hosts, versions: &Versions, options: &UpOptions) {
 }
 
 /// Returns the services to verify before a step that may retire old containers.
-fn scope_before(step: &RunStep) -> Option<Scope<'static>> {
+fn scope_before(step: &RunStep) -> Option<VerificationScope<'static>> {
     match step {
         RunStep::Copy(_) => None,
-        RunStep::Move(_) => Some(Scope::Crashes),
+        RunStep::Move(_) => Some(VerificationScope::Crashes),
         RunStep::Release(stages) => match stages.first()?.1.kind {
             StageKind::Start | StageKind::Check => None,
-            StageKind::Release => Some(Scope::Crashes),
-            StageKind::Remove => Some(Scope::Placed),
+            StageKind::Release => Some(VerificationScope::Crashes),
+            StageKind::Remove => Some(VerificationScope::Placed),
         },
     }
 }
@@ -251,7 +257,7 @@ fn run_step(hosts: &mut Hosts, step: &RunStep, options: &UpOptions) -> Result<()
             let requests = stages
                 .iter()
                 .map(|(host, stage)| (*host, Request::Release(options.request(stage.clone()))));
-            together(hosts, &requests.collect::<Vec<_>>())
+            request_in_parallel(hosts, &requests.collect::<Vec<_>>())
         }
     };
     hosts.interruption.set_step(None, &hosts.facts);
@@ -266,18 +272,21 @@ fn finish(hosts: &mut Hosts, options: &UpOptions) -> Result<(), Error> {
         }))
     });
     let last: Vec<_> = last.enumerate().collect();
-    together(hosts, &last)
+    request_in_parallel(hosts, &last)
 }
 
 /// Sends the requests in parallel, and waits for all hosts. Returns the first failure, and prints
 /// the others.
-pub(super) fn together(hosts: &mut Hosts, requests: &[(usize, Request)]) -> Result<(), Error> {
+pub(super) fn request_in_parallel(
+    hosts: &mut Hosts,
+    requests: &[(usize, Request)],
+) -> Result<(), Error> {
     for (host, request) in requests {
         hosts.sessions[*host].request(request);
     }
     let mut errors = requests
         .iter()
-        .filter_map(|(host, _)| hosts.sessions[*host].answer::<()>().err());
+        .filter_map(|(host, _)| hosts.sessions[*host].read_response::<()>().err());
     let first = errors.next();
     (hosts.reporter.problems)(&errors.map(|error| *error.problem).collect::<Vec<_>>());
     first.map_or(Ok(()), |error| Err(with_host(error)))

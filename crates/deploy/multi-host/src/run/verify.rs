@@ -5,7 +5,7 @@
 use std::{thread, time::Instant};
 
 use compose::rules::verification::{
-    self, FailedContainer, Scope, Verification, add_other_failures,
+    self, FailedContainer, Verification, VerificationScope, add_other_failures,
 };
 use deploy_state::{ProjectRevision, ServiceStatus};
 use problem::Error;
@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 
 use super::hosts::{Hosts, with_host};
 use crate::{
-    messages::{Request, Revision},
+    messages::{ProtocolRevision, Request},
     plan::{Host, UpOptions},
 };
 
@@ -31,16 +31,16 @@ pub(super) fn begin(hosts: &mut Hosts, revision: &ProjectRevision) -> Result<(),
 }
 
 /// Waits until the services in a scope work.
-pub(super) fn require(
+pub(super) fn wait_until_stable(
     hosts: &mut Hosts,
-    scope: Scope<'_>,
+    scope: VerificationScope<'_>,
     options: &UpOptions,
 ) -> Result<(), Error> {
     let mut verification = Verification::new(scope, options.deploy.timeout);
     let (began, mut awaited) = (Instant::now(), None);
     loop {
         let statuses = statuses_now(hosts)?;
-        let Some(doubt) = verification.judge(&statuses, began.elapsed())? else {
+        let Some(doubt) = verification.evaluate(&statuses, began.elapsed())? else {
             break;
         };
         let host = hosts
@@ -56,16 +56,16 @@ pub(super) fn require(
             (hosts.reporter.line)(host, &format!("… {}: {}", subject.1, doubt.reason));
             awaited = Some(subject);
         }
-        thread::sleep(verification::INTERVAL);
+        thread::sleep(verification::VERIFY_INTERVAL);
     }
     if let Some((host, action)) = awaited {
-        hosts.reporter.done(&host, began, &action);
+        hosts.reporter.step_done(&host, began, &action);
     }
     Ok(())
 }
 
 /// Asks the hosts what runs after a failure. Adds the other failed services to the error, and shows their logs.
-pub fn explain(hosts: &mut Hosts, error: &mut Error) {
+pub fn explain_failure(hosts: &mut Hosts, error: &mut Error) {
     // Ignore errors: the summary covers the hosts that still respond.
     let _ = compare(hosts);
     for container in add_other_failures(error, &statuses(&hosts.facts)) {
@@ -85,7 +85,7 @@ fn show_log(hosts: &mut Hosts, container: &FailedContainer<'_>) {
     let mut all = hosts.facts.iter().zip(&mut hosts.sessions);
     if let Some((host, session)) = all.find(|(host, _)| host.description.name == container.host) {
         let lines: Vec<String> = session
-            .ask(&Request::LastLines(container.id.to_owned()))
+            .call(&Request::LastLines(container.id.to_owned()))
             .unwrap_or_default();
         for line in lines {
             (hosts.reporter.line)(&host.destination, &format!("  {} | {line}", container.name));
@@ -125,13 +125,14 @@ fn ask<T: DeserializeOwned>(
     keep: impl Fn(&mut Host, T),
 ) -> Result<(), Error> {
     let all = hosts.facts.iter_mut().zip(&mut hosts.sessions);
-    let recent = Vec::from_iter(all.filter(|(_, session)| session.revision >= Revision::V0_7));
+    let recent =
+        Vec::from_iter(all.filter(|(_, session)| session.revision >= ProtocolRevision::V0_7));
     recent
         .iter()
         .for_each(|(_, session)| session.request(request));
     let mut outcome = Ok(());
     for (host, session) in recent {
-        let answered = session.answer().map(|answer| keep(host, answer));
+        let answered = session.read_response().map(|answer| keep(host, answer));
         outcome = outcome.and(answered);
     }
     outcome.map_err(with_host)

@@ -6,16 +6,16 @@ use problem::Error;
 
 use super::{
     containers,
-    data::Received,
+    data::ReceivedCopy,
     deployment::Deployment,
-    machine::{Machine, Member},
+    machine::{MemberAgent, SessionContext},
 };
 
 /// Stops the services, unless clients may have changed their data. Returns whether it did.
 pub(super) async fn abort(
-    machine: &Machine<impl Member>,
+    machine: &SessionContext<impl MemberAgent>,
     deployment: &mut Deployment,
-    received: &[Received],
+    received: &[ReceivedCopy],
     names: &[String],
 ) -> Result<bool, Error> {
     let received: Vec<_> = received
@@ -59,7 +59,7 @@ pub(super) async fn abort(
 /// Whether a container may have served clients. Health alone does not tell: while no instance
 /// passes its `healthcheck`, calls go to those that accept connections.
 async fn may_have_served(
-    agent: &impl Member,
+    agent: &impl MemberAgent,
     service: &str,
     container: &LocalContainer,
 ) -> Result<bool, Error> {

@@ -8,7 +8,7 @@ use std::{
     process::Command,
 };
 
-use problem::shell_word;
+use problem::shell_quote;
 
 use super::storage::free_bytes;
 use crate::messages::{DataMount, PlannedBackup};
@@ -73,8 +73,8 @@ impl<'a> Backup<'a> {
     }
 
     fn script(&self, sudo: &str) -> String {
-        let original = shell_word(&self.original.to_string_lossy());
-        let backup = shell_word(&self.path.to_string_lossy());
+        let original = shell_quote(&self.original.to_string_lossy());
+        let backup = shell_quote(&self.path.to_string_lossy());
         if !self.original.is_dir() {
             format!("{sudo}mv -n {original} {backup}")
         } else if device(self.original) == self.original.parent().and_then(device) {

@@ -11,7 +11,7 @@ use problem::{Error, Problem};
 use crate::messages::ServiceImage;
 
 /// The exit code after `SIGKILL`.
-const KILLED: i64 = 137;
+const SIGKILL_EXIT_CODE: i64 = 137;
 
 /// Stops containers at the same time. Returns a warning for each stateful one that had to be killed.
 pub(super) async fn stop(
@@ -25,14 +25,14 @@ pub(super) async fn stop(
             .await
             .context(format!("cannot stop {name}"))?;
         // A container of `docker compose run --rm` is gone by now.
-        let stopped = docker.document(id).await.unwrap_or_default();
+        let stopped = docker.inspect_raw(id).await.unwrap_or_default();
         let is_intended = matches!(
             stopped["Config"]["StopSignal"].as_str(),
             Some("SIGKILL" | "KILL" | "9")
         );
-        let was_killed = stopped["State"]["ExitCode"] == KILLED && !is_intended;
+        let was_killed = stopped["State"]["ExitCode"] == SIGKILL_EXIT_CODE && !is_intended;
         Ok((was_killed && container.has_writable_mount).then(|| {
-            Problem::warning("data", format!("{name} did not stop in time and was killed (exit code {KILLED})"))
+            Problem::warning("data", format!("{name} did not stop in time and was killed (exit code {SIGKILL_EXIT_CODE})"))
                 .because("writes that it had not saved to disk are lost")
                 .fix("raise its `stop_grace_period`; if a shell starts the server, use `exec` so that it gets the signal")
         }))
@@ -83,7 +83,7 @@ pub(super) fn serves_directly(container: &LocalContainer) -> bool {
 }
 
 /// The services that leave this host, each with its container, and those that come to it.
-fn moving<'a>(
+fn moving_services<'a>(
     plan: &'a Plan<'_>,
 ) -> impl Iterator<Item = (&'a String, Option<&'a LocalContainer>)> {
     let all = plan.names().map(|name| (name, plan.last_container(name)));
@@ -93,7 +93,7 @@ fn moving<'a>(
 /// Returns the pulled images of the services that come to this host or leave it.
 pub(super) async fn moving_images(docker: &DockerClient, plan: &Plan<'_>) -> Vec<ServiceImage> {
     let mut images = Vec::new();
-    for (name, container) in moving(plan) {
+    for (name, container) in moving_services(plan) {
         let service = &plan.project.services[name];
         let (reference, id) = match container {
             _ if service.build.is_some() => continue,
@@ -123,7 +123,7 @@ pub(super) async fn data_variables(
     plan: &Plan<'_>,
 ) -> BTreeMap<String, BTreeMap<String, String>> {
     let mut all = BTreeMap::new();
-    for (name, container) in moving(plan) {
+    for (name, container) in moving_services(plan) {
         let variables = match container {
             None => image_check::data_variables(docker, plan.project, name).await,
             Some(container) => container.path_variables.clone(),

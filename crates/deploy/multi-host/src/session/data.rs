@@ -7,7 +7,7 @@ use std::{
 
 use compose::{
     errors::Context as _,
-    files::{CopyState, UnfinishedCopy, at, below},
+    files::{CopyState, UnfinishedCopy, relative_path, with_path},
 };
 use docker::{DockerClient, EngineError};
 use problem::Error;
@@ -15,23 +15,23 @@ use problem::Error;
 use super::{
     backup::Backup,
     deployment::Deployment,
-    machine::{Machine, Member},
+    machine::{MemberAgent, SessionContext},
     storage::{self, fingerprint},
 };
 use crate::{
-    messages::{DataMount, Extent},
+    messages::{DataMount, DiskUsage},
     transport::Inbox,
 };
 
 /// A volume or directory that this session has filled.
-pub(super) struct Received {
+pub(super) struct ReceivedCopy {
     pub(super) mount: DataMount,
     path: PathBuf,
     pub(super) checksum: String,
     fingerprint: String,
 }
 
-impl Received {
+impl ReceivedCopy {
     pub(super) fn is_unchanged(&self) -> bool {
         fingerprint(&self.path).is_ok_and(|present| present == self.fingerprint)
     }
@@ -55,7 +55,7 @@ pub(super) fn measure(
     deployment: &Deployment,
     mount: &DataMount,
     path: &Path,
-) -> io::Result<Extent> {
+) -> io::Result<DiskUsage> {
     let directory = &deployment.upload.directory;
     let root = directory
         .root
@@ -70,7 +70,7 @@ pub(super) fn measure(
     }
     let mut extent = storage::measure(path)?;
     let is_of_project =
-        below(&root, path).is_some_and(|path| deployment.upload.has_only_project(&path));
+        relative_path(&root, path).is_some_and(|path| deployment.upload.has_only_project(&path));
     extent.is_of_project = extent.has_data && is_of_project;
     let mut left_by_move = directory.record.copy_state(&mount.source);
     left_by_move.take_if(|copy| fingerprint(path).ok().as_ref() != Some(&copy.fingerprint));
@@ -92,11 +92,11 @@ pub(super) fn measure(
 }
 
 pub(super) async fn receive(
-    machine: &Machine<impl Member>,
+    machine: &SessionContext<impl MemberAgent>,
     deployment: &mut Deployment,
     mount: DataMount,
     inbox: &Inbox,
-) -> Result<Received, Error> {
+) -> Result<ReceivedCopy, Error> {
     // Install first, since the project's files may include a symlink that changes where the mount
     // points.
     deployment.install()?;
@@ -139,7 +139,7 @@ pub(super) async fn receive(
     }
     let outcome = storage::receive(&path, inbox);
     let recorded = record_unused_copy(deployment, &mount, &path);
-    Ok(Received {
+    Ok(ReceivedCopy {
         mount,
         path,
         checksum: outcome?,
@@ -183,7 +183,7 @@ pub(super) async fn path_of(docker: &DockerClient, mount: &DataMount) -> io::Res
     if !mount.is_volume() {
         let path = Path::new(name);
         return if path.is_symlink() {
-            path.canonicalize().map_err(at(path))
+            path.canonicalize().map_err(with_path(path))
         } else {
             Ok(path.into())
         };

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use api_types::WaitOutcome;
 use catalog::HomeReason;
-use compose::{project::LocalContainer, rules::Data};
+use compose::{project::LocalContainer, rules::DataState};
 use problem::{Error, Exit};
 
 use super::{
     containers,
     deployment::Deployment,
-    machine::{Machine, Member},
+    machine::{MemberAgent, SessionContext},
 };
 
 /// Time for a container to become healthy after a rollback.
@@ -32,11 +32,11 @@ struct Departure {
     containers: Vec<LocalContainer>,
     /// False for a service that only moves a file, and so has no home in the cluster.
     is_stateful: bool,
-    home: Home,
+    home: HomeState,
 }
 
 #[derive(PartialEq, Eq)]
-enum Home {
+enum HomeState {
     ThisHost,
     /// The agent was asked to make this other host the home, and may have done so.
     Requested(String),
@@ -46,7 +46,7 @@ enum Home {
 impl Departures {
     pub(super) async fn stop(
         &mut self,
-        machine: &Machine<impl Member>,
+        machine: &SessionContext<impl MemberAgent>,
         deployment: &Deployment,
         names: &[String],
     ) -> Result<(), Error> {
@@ -58,9 +58,9 @@ impl Departures {
             self.0.push(Departure {
                 name: name.clone(),
                 qualified: service.qualified.clone(),
-                is_stateful: service.data != Data::None,
+                is_stateful: service.data != DataState::None,
                 containers: own.cloned().collect(),
-                home: Home::ThisHost,
+                home: HomeState::ThisHost,
             });
         }
         let warnings = containers::stop(&machine.docker, &running).await?;
@@ -68,22 +68,26 @@ impl Departures {
         Ok(())
     }
 
-    pub(super) async fn move_home(&mut self, host: &str, agent: &impl Member) -> Result<(), Error> {
+    pub(super) async fn move_home(
+        &mut self,
+        host: &str,
+        agent: &impl MemberAgent,
+    ) -> Result<(), Error> {
         let mut is_confirmed = true;
         for service in self
             .0
             .iter_mut()
-            .filter(|service| service.home == Home::ThisHost)
+            .filter(|service| service.home == HomeState::ThisHost)
         {
             if !service.is_stateful {
-                service.home = Home::Moved;
+                service.home = HomeState::Moved;
                 continue;
             }
-            service.home = Home::Requested(host.to_owned());
+            service.home = HomeState::Requested(host.to_owned());
             let change = agent
                 .choose_home(&service.qualified, host, HomeReason::Move, true)
                 .await?;
-            service.home = Home::Moved;
+            service.home = HomeState::Moved;
             is_confirmed &= change.unconfirmed.iter().all(|other| other != host);
         }
         if !is_confirmed {
@@ -101,7 +105,7 @@ impl Departures {
     /// the services whose containers are gone.
     pub(super) async fn revert(
         &mut self,
-        machine: &Machine<impl Member>,
+        machine: &SessionContext<impl MemberAgent>,
         hostname: &str,
         names: &[String],
     ) -> Result<Vec<String>, Error> {
@@ -139,18 +143,21 @@ impl Departures {
     }
 
     /// At the end of a session, starts the services whose home has not moved.
-    pub(super) async fn resume(self, machine: &Machine<impl Member>) -> Result<(), Error> {
+    pub(super) async fn resume(
+        self,
+        machine: &SessionContext<impl MemberAgent>,
+    ) -> Result<(), Error> {
         let mut staying = Vec::new();
         for service in self.0 {
             let has_moved = match service.home {
-                Home::ThisHost => false,
-                Home::Requested(host) => {
+                HomeState::ThisHost => false,
+                HomeState::Requested(host) => {
                     let homes = machine.agent.homes().await?;
                     homes
-                        .of(&service.qualified)
+                        .for_service(&service.qualified)
                         .is_some_and(|home| home.host == host)
                 }
-                Home::Moved => true,
+                HomeState::Moved => true,
             };
             if !has_moved {
                 staying.extend(service.containers);

@@ -9,30 +9,30 @@ use std::{
 };
 
 use compose::{
+    compose_cli::OutputCache,
     deploy::{lock, logs},
     files::{
-        Directory, Event, Manifest, Scratch, Upload,
+        DeployPhase, Manifest, ProjectDirectory, ScratchDirectory, Upload,
         content::{make_private_directory, quick_id},
         scratch::VIEW,
     },
     options::StageKind,
-    programs::Answers,
 };
 use deploy_state::{DeployEvent, DeployGoal, ProjectRevision};
 use problem::Error;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    description::PROJECTS,
+    description::PROJECTS_DIRECTORY,
     history,
-    machine::{Machine, Member},
-    observation::Observation,
+    machine::{MemberAgent, SessionContext},
+    observation::HostSnapshot,
     preflight::Prepared,
 };
 use crate::{
     messages::{
-        Description, HostFile, HostReport, ImageHistory, Opening, Request, Service, Work,
-        compat::StageRequest,
+        HostDescription, HostFile, HostReport, HostWork, ImageHistory, Request, Service,
+        SessionOptions, compat::StageRequest,
     },
     transport::{Frame, Inbox},
 };
@@ -40,10 +40,10 @@ use crate::{
 /// The input of the child process that checks or runs a stage. A successful stage returns the
 /// updated cache of Compose output.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct PartRequest {
+pub struct ChildRequest {
     pub request: StageRequest,
-    pub answers: Answers,
-    /// See [`Opening::has_terminal`].
+    pub answers: OutputCache,
+    /// See [`SessionOptions::has_terminal`].
     pub has_terminal: bool,
 }
 
@@ -58,11 +58,11 @@ pub(super) struct Deployment {
     /// The services that the preflight check reported.
     services: Vec<Service>,
     is_override_outdated: bool,
-    pub(super) answers: Answers,
+    pub(super) answers: OutputCache,
     /// See [`Stage::outdated`](compose::options::Stage::outdated).
     outdated: Option<BTreeSet<String>>,
     /// The state of the host and the cluster just before the check.
-    observation: Option<Observation>,
+    observation: Option<HostSnapshot>,
     /// Whether the check has found nothing to do on this host, and nothing has been done since.
     is_settled: bool,
     /// The desired state, held from the build until the deploy begins.
@@ -78,8 +78,8 @@ pub(super) struct Deployment {
 
 impl Deployment {
     pub(super) fn receive(
-        opening: &Opening,
-        host: &Description,
+        opening: &SessionOptions,
+        host: &HostDescription,
         manifest: Manifest,
         inbox: &Inbox,
     ) -> Result<Self, Error> {
@@ -89,15 +89,15 @@ impl Deployment {
             opening.project,
             sys::fnv1a(host.name.bytes())
         );
-        let scratch = Scratch::create(Path::new(&opening.home).join(name))?;
+        let scratch = ScratchDirectory::create(Path::new(&opening.home).join(name))?;
 
         let upload = Upload::begin(Path::new(&host.directory), scratch, manifest)?;
-        let lacking = upload.lacking();
+        let lacking = upload.missing_files();
         let paths: Vec<_> = lacking
             .iter()
             .map(|entry| upload.offered_path(entry))
             .collect();
-        Frame::of(&paths).write(&mut io::stdout())?;
+        Frame::from_message(&paths).write(&mut io::stdout())?;
         for entry in lacking {
             upload.accept(entry, &mut inbox.stream())?;
         }
@@ -112,7 +112,7 @@ impl Deployment {
             upload,
             services: Vec::new(),
             is_override_outdated: false,
-            answers: Answers::default(),
+            answers: OutputCache::default(),
             outdated: None,
             observation: None,
             is_settled: false,
@@ -126,22 +126,23 @@ impl Deployment {
 
     pub(super) async fn check(
         &mut self,
-        machine: &Machine<impl Member>,
+        machine: &SessionContext<impl MemberAgent>,
         request: StageRequest,
-        host: &Description,
+        host: &HostDescription,
         inbox: &Inbox,
     ) -> Result<HostReport, Error> {
         self.is_settled = false;
-        self.observation = Observation::take(machine).await;
+        self.observation = HostSnapshot::take(machine).await;
         self.upload.commit.clone_from(&request.commit);
         let question = self.part_request(machine, request);
-        let child = self
-            .check
-            .insert(start(&self.view, Some(&self.upload.scratch.path))?);
+        let child = self.check.insert(spawn_deploy_child(
+            &self.view,
+            Some(&self.upload.scratch.path),
+        )?);
         inbox.supervise(child);
-        let mut report: HostReport = ask(child, &question)?
+        let mut report: HostReport = query_child(child, &question)?
             .message()
-            .map_err(|error| self.without_scratch(error))?;
+            .map_err(|error| self.strip_scratch_paths(error))?;
         let chosen: Vec<_> = report
             .services
             .iter()
@@ -151,7 +152,7 @@ impl Deployment {
         let running: Vec<_> = host.services.iter().map(String::as_str).collect();
         // The second check, after a join, changes nothing about the files.
         if self.services.is_empty() {
-            report.conflicts = self.upload.judge(&report.mounts, &chosen, &running);
+            report.conflicts = self.upload.plan_changes(&report.mounts, &chosen, &running);
         }
         report.deletions = self.upload.deletions().collect();
         report.dropped_includes = self.upload.dropped_includes();
@@ -163,7 +164,7 @@ impl Deployment {
         let sender = |path| sent.entry(path)?.sender.clone();
         report.own_files = self
             .upload
-            .own_files()
+            .host_only_files()
             .map(|(path, content)| HostFile {
                 path: path.clone(),
                 content_id: content.id,
@@ -174,14 +175,14 @@ impl Deployment {
         Ok(report)
     }
 
-    pub(super) fn prepare(&mut self, inbox: &Inbox) -> Result<Work, Error> {
+    pub(super) fn prepare(&mut self, inbox: &Inbox) -> Result<HostWork, Error> {
         if self.services.iter().any(|service| service.is_built) {
-            self.upload.complete()?;
+            self.upload.copy_existing_files()?;
         }
         let mut child = self.check.take().ok_or_else(|| {
             io::Error::other("protocol error: a build was requested before the preflight checks")
         })?;
-        let answer = ask(&mut child, &Frame::of(&Request::Prepare));
+        let answer = query_child(&mut child, &Frame::from_message(&Request::Prepare));
         inbox.wait(child)?;
         let Prepared {
             work,
@@ -192,7 +193,7 @@ impl Deployment {
             is_settled,
         } = answer?
             .message()
-            .map_err(|error| self.without_scratch(error))?;
+            .map_err(|error| self.strip_scratch_paths(error))?;
         self.is_override_outdated = work.is_override_outdated;
         self.goal = Some(goal);
         self.secrets = secrets;
@@ -202,8 +203,12 @@ impl Deployment {
         Ok(work)
     }
 
-    fn part_request(&self, machine: &Machine<impl Member>, request: StageRequest) -> Frame {
-        Frame::of(&PartRequest {
+    fn part_request(
+        &self,
+        machine: &SessionContext<impl MemberAgent>,
+        request: StageRequest,
+    ) -> Frame {
+        Frame::from_message(&ChildRequest {
             request,
             answers: self.answers.clone(),
             has_terminal: machine.opening.has_terminal,
@@ -212,17 +217,17 @@ impl Deployment {
 
     pub(super) async fn image_history(
         &mut self,
-        machine: &Machine<impl Member>,
+        machine: &SessionContext<impl MemberAgent>,
         variables: &[String],
     ) -> ImageHistory {
         self.is_history_requested = true;
-        history::of_images(machine, &mut self.upload, variables).await
+        history::load_image_history(machine, &mut self.upload, variables).await
     }
 
     /// Has the agent record the desired state, unless it already has.
     pub(super) async fn begin(
         &mut self,
-        machine: &Machine<impl Member>,
+        machine: &SessionContext<impl MemberAgent>,
         revision: ProjectRevision,
         hosts: Vec<String>,
     ) {
@@ -244,7 +249,11 @@ impl Deployment {
     }
 
     /// Begins the deploy for a laptop with version 0.6.0, which sends no `Begin` request.
-    async fn begin_unasked(&mut self, machine: &Machine<impl Member>, request: &StageRequest) {
+    async fn begin_for_legacy_client(
+        &mut self,
+        machine: &SessionContext<impl MemberAgent>,
+        request: &StageRequest,
+    ) {
         let revision = ProjectRevision {
             commit: request.commit.clone(),
             checksum: None,
@@ -252,7 +261,11 @@ impl Deployment {
         self.begin(machine, revision, Vec::new()).await;
     }
 
-    pub(super) async fn last_lines(&self, machine: &Machine<impl Member>, id: &str) -> Vec<String> {
+    pub(super) async fn last_lines(
+        &self,
+        machine: &SessionContext<impl MemberAgent>,
+        id: &str,
+    ) -> Vec<String> {
         logs::redacted(logs::last_lines(&machine.docker, id).await, &self.secrets)
     }
 
@@ -272,7 +285,7 @@ impl Deployment {
 
     /// Removes the scratch directory's prefix from an error, so that it shows the paths that the
     /// user knows.
-    fn without_scratch(&self, mut error: Error) -> Error {
+    fn strip_scratch_paths(&self, mut error: Error) -> Error {
         let view = self.upload.scratch.path.join(VIEW);
         error.problem.cause = error.problem.cause.replace(&*view.to_string_lossy(), "");
         if error.problem.cause.contains("no such file") {
@@ -283,24 +296,24 @@ impl Deployment {
 
     /// Installs the uploaded files if necessary, and returns the project directory. A host keeps
     /// its old files until it has something to deploy.
-    pub(super) fn install(&mut self) -> io::Result<Directory> {
+    pub(super) fn install(&mut self) -> io::Result<ProjectDirectory> {
         // Keep the parent directory private: secrets are often world-readable, so that a
         // container's user can open them.
         let parent = self.upload.directory.root.parent();
-        if let Some(projects) = parent.filter(|parent| parent.ends_with(PROJECTS)) {
+        if let Some(projects) = parent.filter(|parent| parent.ends_with(PROJECTS_DIRECTORY)) {
             make_private_directory(projects)?;
         }
         self.upload.install()?;
-        Directory::open(&self.upload.directory.root)
+        ProjectDirectory::open(&self.upload.directory.root)
     }
 
     pub(super) async fn release(
         &mut self,
-        machine: &Machine<impl Member>,
+        machine: &SessionContext<impl MemberAgent>,
         mut request: StageRequest,
         inbox: &Inbox,
     ) -> Result<(), Error> {
-        self.begin_unasked(machine, &request).await;
+        self.begin_for_legacy_client(machine, &request).await;
         let directory = self.install()?;
         if request.stage.kind == StageKind::Remove && self.is_still_settled(machine).await {
             return Ok(());
@@ -310,9 +323,9 @@ impl Deployment {
         let outdated = self.outdated.take();
         request.stage.outdated.clone_from(&outdated);
         request.stage.is_tracked = self.is_tracked;
-        let mut child = start(&directory.root, None)?;
+        let mut child = spawn_deploy_child(&directory.root, None)?;
         inbox.supervise(&child);
-        let answer = ask(&mut child, &self.part_request(machine, request));
+        let answer = query_child(&mut child, &self.part_request(machine, request));
         inbox.wait(child)?;
         self.answers = answer?.message()?;
         self.outdated = outdated;
@@ -320,34 +333,38 @@ impl Deployment {
     }
 
     /// Whether the last stage would neither remove a service nor update a stand-in or the override file.
-    async fn is_still_settled(&self, machine: &Machine<impl Member>) -> bool {
+    async fn is_still_settled(&self, machine: &SessionContext<impl MemberAgent>) -> bool {
         self.is_settled
             && self.observation.is_some()
-            && self.observation == Observation::take(machine).await
+            && self.observation == HostSnapshot::take(machine).await
     }
 
     pub(super) async fn finish(
         &mut self,
-        machine: &Machine<impl Member>,
+        machine: &SessionContext<impl MemberAgent>,
         request: &StageRequest,
         inbox: &Inbox,
     ) -> Result<(), Error> {
-        self.begin_unasked(machine, request).await;
+        self.begin_for_legacy_client(machine, request).await;
         // The override file has to fit the new files.
-        if self.upload.is_due() || self.is_override_outdated {
+        if self.upload.needs_install() || self.is_override_outdated {
             let mut last = request.clone();
             last.stage.kind = StageKind::Remove;
             self.release(machine, last, inbox).await?;
         }
-        self.install()?.follow(Event::Success, None)?;
+        self.install()?.apply_phase(DeployPhase::Success, None)?;
         if !self.is_history_requested {
-            history::record_unasked(&self.upload, &self.answers)?;
+            history::record_for_legacy_client(&self.upload, &self.answers)?;
         }
         let (agent, project) = (&machine.agent, &machine.opening.project);
         if self.is_tracked {
-            agent.note_deploy(project, DeployEvent::Finished).await;
+            agent
+                .report_deploy_event(project, DeployEvent::Finished)
+                .await;
         } else {
-            agent.note_commit(project, request.commit.as_deref()).await;
+            agent
+                .report_commit(project, request.commit.as_deref())
+                .await;
         }
         Ok(())
     }
@@ -355,13 +372,13 @@ impl Deployment {
     /// Tells the agent that the deploy has passed its last check.
     pub(super) async fn note_success(
         &self,
-        machine: &Machine<impl Member>,
+        machine: &SessionContext<impl MemberAgent>,
         covers_all_hosts: bool,
     ) {
         if self.is_tracked {
             let event = DeployEvent::Succeeded { covers_all_hosts };
             let project = &machine.opening.project;
-            machine.agent.note_deploy(project, event).await;
+            machine.agent.report_deploy_event(project, event).await;
         }
     }
 }
@@ -376,7 +393,7 @@ impl Drop for Deployment {
     }
 }
 
-fn start(directory: &Path, scratch: Option<&Path>) -> io::Result<Child> {
+fn spawn_deploy_child(directory: &Path, scratch: Option<&Path>) -> io::Result<Child> {
     let mut command = Command::new(env::current_exe()?);
     command.arg("deploy-part").args(scratch);
     // Compose takes its paths from `PWD`, and many projects use that variable.
@@ -384,7 +401,7 @@ fn start(directory: &Path, scratch: Option<&Path>) -> io::Result<Child> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()
 }
 
-fn ask(child: &mut Child, question: &Frame) -> io::Result<Frame> {
+fn query_child(child: &mut Child, question: &Frame) -> io::Result<Frame> {
     let answer = question
         .write(child.stdin.as_mut().expect("it is piped"))
         .and_then(|()| Frame::read(child.stdout.as_mut().expect("it is piped")));

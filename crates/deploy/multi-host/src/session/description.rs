@@ -6,8 +6,8 @@ use std::{
 };
 
 use compose::{
-    engine::{self, Store, project_label},
-    files::{Manifest, Parent, git, names::MAIN_NAMES},
+    engine::{self, PlacementStore, project_label},
+    files::{Manifest, ParentDirectory, git, names::MAIN_NAMES},
 };
 use discovery::docker::{
     compose::{PROJECT, SERVICE, WORKING_DIRECTORY},
@@ -16,25 +16,27 @@ use discovery::docker::{
 use docker::{DockerClient, Filter};
 use problem::{Error, Exit, Problem};
 
-use super::machine::{Machine, Member};
-use crate::messages::{Container, Description, Opening, Revision};
+use super::machine::{MemberAgent, SessionContext};
+use crate::messages::{Container, HostDescription, ProtocolRevision, SessionOptions};
 
 /// The directory in the user's home for projects that do not already run elsewhere on the host.
-pub(super) const PROJECTS: &str = "sidecar-projects";
+pub(super) const PROJECTS_DIRECTORY: &str = "sidecar-projects";
 
-pub(super) async fn describe(machine: &Machine<impl Member>) -> Result<Description, Error> {
+pub(super) async fn describe(
+    machine: &SessionContext<impl MemberAgent>,
+) -> Result<HostDescription, Error> {
     let (opening, docker, agent) = (&machine.opening, &machine.docker, &machine.agent);
     let mut listed = engine::list_all(docker).await?;
 
     let programs = listed
         .iter()
         .filter(|container| container.label(STAND_IN).is_none());
-    let mut host = Description {
-        revision: Revision::CURRENT,
+    let mut host = HostDescription {
+        revision: ProtocolRevision::CURRENT,
         containers: programs
-            .map(|container| summary(container, &listed))
+            .map(|container| summarize_container(container, &listed))
             .collect(),
-        ..Description::default()
+        ..HostDescription::default()
     };
     // Ignore errors: `logs` and `exec` are needed most when the agent is down.
     let _ = mark_outdated_copies(&mut host.containers, &listed, agent).await;
@@ -42,7 +44,7 @@ pub(super) async fn describe(machine: &Machine<impl Member>) -> Result<Descripti
         return Ok(host);
     }
     listed.retain(|container| container.label(PROJECT) == Some(&opening.project));
-    let store = Store::open(docker, &opening.project).await?;
+    let store = PlacementStore::open(docker, &opening.project).await?;
     let placement = store.placement()?;
     let running = host
         .containers
@@ -61,7 +63,7 @@ pub(super) async fn describe(machine: &Machine<impl Member>) -> Result<Descripti
     let of_placement = placement
         .as_ref()
         .and_then(|placement| placement.directory.as_deref());
-    host.directory = directory(
+    host.directory = project_directory(
         opening,
         of_placement.or_else(|| newest?.label(WORKING_DIRECTORY)),
     )?
@@ -77,7 +79,7 @@ pub(super) async fn describe(machine: &Machine<impl Member>) -> Result<Descripti
 }
 
 /// Summarises a container for the laptop. `all` may include an ingress that publishes its ports.
-fn summary(container: &docker::Container, all: &[docker::Container]) -> Container {
+fn summarize_container(container: &docker::Container, all: &[docker::Container]) -> Container {
     let label = |name| container.label(name).unwrap_or_default().to_owned();
     let qualified = format!("{}/{}", label(PROJECT), label(SERVICE));
     let publishers = all
@@ -85,7 +87,7 @@ fn summary(container: &docker::Container, all: &[docker::Container]) -> Containe
         .filter(|other| other.id == container.id || other.label(STAND_IN) == Some(&qualified));
     let mut ports = Vec::new();
     for port in publishers.flat_map(docker::Container::ports) {
-        ports.extend(binding(port).filter(|text| !ports.contains(text)));
+        ports.extend(format_port_binding(port).filter(|text| !ports.contains(text)));
     }
     Container {
         project: label(PROJECT),
@@ -98,14 +100,14 @@ fn summary(container: &docker::Container, all: &[docker::Container]) -> Containe
         }
         .to_owned(),
         is_running: !container.is_stopped(),
-        status: container.state_for_people().to_owned(),
+        status: container.status_text().to_owned(),
         ports: ports.join(","),
         other_home: None,
     }
 }
 
 /// Describes a published port. The host's address is left out if the port is open at all of them.
-fn binding(port: &docker::PublishedPort) -> Option<String> {
+fn format_port_binding(port: &docker::PublishedPort) -> Option<String> {
     let public = port.public()?;
     let outer = match port.ip().parse::<IpAddr>() {
         Ok(address) if !address.is_unspecified() => SocketAddr::new(address, public).to_string(),
@@ -116,7 +118,7 @@ fn binding(port: &docker::PublishedPort) -> Option<String> {
 
 /// Returns the project's directory. `present` is the recorded directory of the first Compose file,
 /// which may be on another machine, as with `DOCKER_HOST`.
-fn directory(opening: &Opening, present: Option<&str>) -> Result<PathBuf, Error> {
+fn project_directory(opening: &SessionOptions, present: Option<&str>) -> Result<PathBuf, Error> {
     let Some(present) = present
         .map(Path::new)
         .filter(|present| present.try_exists().unwrap_or(true))
@@ -148,7 +150,7 @@ fn directory(opening: &Opening, present: Option<&str>) -> Result<PathBuf, Error>
 
 /// Looks for the project's directory in the usual places, since Docker has no record of it after
 /// `docker compose down`.
-fn unused_directory(opening: &Opening) -> Option<String> {
+fn unused_directory(opening: &SessionOptions) -> Option<String> {
     let parents = [&opening.home, "/srv", "/opt", "/var/www"].into_iter();
     let mut candidates = parents.map(|parent| Path::new(parent).join(&opening.project));
     let found = candidates.find(|directory| {
@@ -159,14 +161,16 @@ fn unused_directory(opening: &Opening) -> Option<String> {
     Some(found.display().to_string())
 }
 
-pub(super) fn default_directory(opening: &Opening) -> PathBuf {
-    [&opening.home, PROJECTS, &opening.project].iter().collect()
+pub(super) fn default_directory(opening: &SessionOptions) -> PathBuf {
+    [&opening.home, PROJECTS_DIRECTORY, &opening.project]
+        .iter()
+        .collect()
 }
 
 /// Fails if the files would go into a parent of the project's directory that may hold other projects.
 pub(super) async fn check_root(
-    opening: &Opening,
-    host: &Description,
+    opening: &SessionOptions,
+    host: &HostDescription,
     manifest: &Manifest,
     docker: &DockerClient,
 ) -> Result<(), Error> {
@@ -177,7 +181,7 @@ pub(super) async fn check_root(
     let mut containers = engine::list_all(docker).await?;
     containers.retain(|container| container.label(PROJECT) == Some(&opening.project));
     let mounts = containers.iter().flat_map(docker::Container::mounts);
-    let parent = Parent {
+    let parent = ParentDirectory {
         root,
         base: &opening.base,
         // The host may have a clone, but no Git that can read it.
@@ -186,14 +190,14 @@ pub(super) async fn check_root(
         mounts: mounts.map(|mount| mount.source.into()).collect(),
     };
     parent
-        .refusal(manifest)
+        .ownership_error(manifest)
         .map_or(Ok(()), |problem| Err(problem.into()))
 }
 
 async fn mark_outdated_copies(
     containers: &mut [Container],
     listed: &[docker::Container],
-    agent: &impl Member,
+    agent: &impl MemberAgent,
 ) -> Result<(), Error> {
     let (own, homes) = (agent.hostname().await?, agent.homes().await?);
     let other_home = |name: &str| {
@@ -202,9 +206,9 @@ async fn mark_outdated_copies(
             .find(|container| container.display_name() == name)?;
         let has_data = container.label(DATA).map_or_else(
             || container.has_data_volume(),
-            |label| label != ACCEPTED_COPY && discovery::parse_switch(label) == Some(true),
+            |label| label != ACCEPTED_COPY && discovery::parse_bool(label) == Some(true),
         );
-        let home = homes.of(container.label(NAME)?)?;
+        let home = homes.for_service(container.label(NAME)?)?;
         (has_data && home.host != own).then(|| home.host.clone())
     };
     for container in containers {

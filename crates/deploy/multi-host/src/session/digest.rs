@@ -4,16 +4,17 @@ use std::{io, path::Path};
 
 use compose::{
     files::{
-        Upload, below,
+        Upload,
         content::{self, add_to_hash},
+        relative_path,
         tree::{files, may_be_data},
     },
-    project::contents::resolved,
+    project::contents::resolve_symlinks,
 };
 use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA256};
 
-use crate::messages::Digest;
+use crate::messages::MountDigest;
 
 /// Maximum number of files that are listed.
 const FILES_MAX: usize = 200_000;
@@ -22,11 +23,12 @@ const READ_BYTES_MAX: u64 = 1 << 30;
 
 /// Checksums the files at `path`, except those from the checkout, which the deploy makes equal
 /// anyway.
-pub(super) fn of(path: &Path, upload: &Upload) -> io::Result<Digest> {
-    let root = resolved(path);
-    let project = resolved(&upload.directory.root);
+pub(super) fn compute(path: &Path, upload: &Upload) -> io::Result<MountDigest> {
+    let root = resolve_symlinks(path);
+    let project = resolve_symlinks(&upload.directory.root);
     let is_wanted = |file: &Path| {
-        may_be_data(file) && !below(&project, file).is_some_and(|name| upload.manages(&name))
+        may_be_data(file)
+            && !relative_path(&project, file).is_some_and(|name| upload.manages(&name))
     };
     let mut listing = Context::new(&SHA256);
     let mut contents = Context::new(&SHA256);
@@ -55,7 +57,7 @@ pub(super) fn of(path: &Path, upload: &Upload) -> io::Result<Digest> {
         }
     }
     let text = |hash: Context| HEXLOWER.encode(hash.finish().as_ref());
-    Ok(Digest {
+    Ok(MountDigest {
         listing: text(listing),
         contents: (bytes <= READ_BYTES_MAX).then(|| text(contents)),
     })

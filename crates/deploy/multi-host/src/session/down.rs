@@ -7,12 +7,12 @@ use std::{
 
 use compose::{
     deploy::snapshots,
-    engine::{Store, list_volumes},
-    files::{Directory, OWN_DIRECTORY},
+    engine::{PlacementStore, list_volumes},
+    files::{ProjectDirectory, STATE_DIRECTORY},
     invocation::Invocation,
-    preparation::Source,
+    preparation::ProjectSource,
     project::{Project, contents::is_empty_bind},
-    rules::teardown::{Declaration, Declarations, VolumeName},
+    rules::teardown::{VolumeDeclaration, VolumeDeclarations, VolumeName},
 };
 use deploy_state::DeployEvent;
 use discovery::docker::compose::PROJECT;
@@ -21,27 +21,27 @@ use problem::{Error, Problem};
 
 use super::{
     description::default_directory,
-    machine::{Machine, Member},
-    removal::{Removal, Volumes},
+    machine::{MemberAgent, SessionContext},
+    removal::{Removal, VolumePolicy},
 };
 use crate::{
-    messages::{Description, Opening, Teardown},
+    messages::{HostDescription, SessionOptions, Teardown},
     project::{References, Settings},
 };
 
 pub(super) struct Down {
     pub(super) removal: Removal,
     /// `None` if the deployed files are gone or unreadable.
-    source: Option<Source>,
+    source: Option<ProjectSource>,
     removes_volumes: bool,
 }
 
 impl Down {
     pub(super) async fn plan(
-        machine: &Machine<impl Member>,
-        host: &Description,
+        machine: &SessionContext<impl MemberAgent>,
+        host: &HostDescription,
         removes_volumes: bool,
-        of_checkout: Option<Declarations>,
+        of_checkout: Option<VolumeDeclarations>,
     ) -> Result<Self, Error> {
         let (opening, docker, agent) = (&machine.opening, &machine.docker, &machine.agent);
         let mut source = deployed_source(opening, host).await;
@@ -52,7 +52,7 @@ impl Down {
         let services: Vec<_> = project
             .services
             .keys()
-            .map(|name| project.qualified(name))
+            .map(|name| project.qualified_name(name))
             .collect();
         let files = Vec::from_iter(of_checkout.into_iter().chain(deployed_volumes(
             opening,
@@ -60,9 +60,9 @@ impl Down {
             source.is_ok().then_some(&project),
         )));
         let volumes = if removes_volumes {
-            Volumes::Delete(&files)
+            VolumePolicy::Delete(&files)
         } else {
-            Volumes::Keep
+            VolumePolicy::Keep
         };
         let mut removal = Removal::plan(docker, &opening.project, project, volumes).await?;
         let teardown = &mut removal.teardown;
@@ -114,17 +114,20 @@ impl Down {
         &self.removal.teardown
     }
 
-    pub(super) async fn finish(&self, machine: &Machine<impl Member>) -> Result<(), Error> {
+    pub(super) async fn finish(
+        &self,
+        machine: &SessionContext<impl MemberAgent>,
+    ) -> Result<(), Error> {
         // The project is withdrawn from skipped hosts too, so report that all hosts are covered.
         let succeeded = DeployEvent::Succeeded {
             covers_all_hosts: true,
         };
         for event in [DeployEvent::Withdrawn, succeeded] {
             let project = &machine.opening.project;
-            machine.agent.note_deploy(project, event).await;
+            machine.agent.report_deploy_event(project, event).await;
         }
         self.removal.finish().await?;
-        let released = snapshots::release_images(&machine.docker).await;
+        let released = snapshots::unpin_images(&machine.docker).await;
         machine.console.warn_if_failed(released);
         if self.removes_volumes {
             self.reset_placement(&machine.docker, &machine.opening)
@@ -137,8 +140,12 @@ impl Down {
     }
 
     /// Keeps only what a later `up` needs to find the project's directory and its bind mounts.
-    async fn reset_placement(&self, docker: &DockerClient, opening: &Opening) -> Result<(), Error> {
-        let store = Store::open(docker, &opening.project).await?;
+    async fn reset_placement(
+        &self,
+        docker: &DockerClient,
+        opening: &SessionOptions,
+    ) -> Result<(), Error> {
+        let store = PlacementStore::open(docker, &opening.project).await?;
         let in_file = self
             .source
             .as_ref()
@@ -150,10 +157,10 @@ impl Down {
         let placement = placement.after_teardown(&remaining, is_empty_bind);
         // Keep the override file: it sets the project name, so that plain Compose does not act on
         // the project named in the Compose file.
-        if let Some(Source { target, files, .. }) = &self.source
+        if let Some(ProjectSource { target, files, .. }) = &self.source
             && target.previous.is_some()
         {
-            target.replace_with(target.draft(&(placement.head() + "services: {}\n"), files)?)?;
+            target.replace_with(target.draft(&(placement.header() + "services: {}\n"), files)?)?;
         }
         let is_default =
             |directory: &String| Path::new(directory).starts_with(default_directory(opening));
@@ -174,14 +181,17 @@ impl Down {
 }
 
 /// Reads the project as it was last deployed. The laptop may have another version by now.
-async fn deployed_source(opening: &Opening, host: &Description) -> Result<Source, Error> {
+async fn deployed_source(
+    opening: &SessionOptions,
+    host: &HostDescription,
+) -> Result<ProjectSource, Error> {
     env::set_current_dir(working_directory(opening, host))?;
-    Source::find(&Invocation::named(&opening.project)).await
+    ProjectSource::find(&Invocation::for_project(&opening.project)).await
 }
 
-fn working_directory(opening: &Opening, host: &Description) -> PathBuf {
+fn working_directory(opening: &SessionOptions, host: &HostDescription) -> PathBuf {
     let root = Path::new(&host.directory);
-    if root.join(OWN_DIRECTORY).exists() {
+    if root.join(STATE_DIRECTORY).exists() {
         root.to_owned()
     } else {
         root.join(&opening.base)
@@ -191,14 +201,14 @@ fn working_directory(opening: &Opening, host: &Description) -> PathBuf {
 /// Reads the volumes that the deployed files declare. Compose's `project` has the exact names, but
 /// omits volumes that no service mounts, and is `None` if even one env file is missing.
 fn deployed_volumes(
-    opening: &Opening,
-    host: &Description,
+    opening: &SessionOptions,
+    host: &HostDescription,
     project: Option<&Project>,
-) -> Option<Declarations> {
+) -> Option<VolumeDeclarations> {
     let root = working_directory(opening, host);
     let mut settings = Settings::default();
     settings.name = Some(opening.project.clone());
-    if let Ok(directory) = Directory::open(&root) {
+    if let Ok(directory) = ProjectDirectory::open(&root) {
         settings.files = directory.record.manifest.files;
         settings.env_files = directory.record.manifest.env_files;
     }
@@ -216,13 +226,13 @@ fn deployed_volumes(
             .map_or(VolumeName::Derived, VolumeName::Fixed);
         volumes.insert(
             key.clone(),
-            Declaration {
+            VolumeDeclaration {
                 name,
                 is_external: volume.external,
             },
         );
     }
-    Some(Declarations {
+    Some(VolumeDeclarations {
         volumes,
         is_incomplete: false,
     })

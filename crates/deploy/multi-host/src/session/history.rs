@@ -3,15 +3,15 @@
 use std::io;
 
 use compose::{
-    files::{Directory, Upload, history::PastDeploy},
-    programs::Answers,
+    compose_cli::OutputCache,
+    files::{ProjectDirectory, Upload, history::PastDeploy},
 };
 
-use super::machine::{Machine, Member};
+use super::machine::{MemberAgent, SessionContext};
 use crate::messages::ImageHistory;
 
-pub(super) async fn of_images(
-    machine: &Machine<impl Member>,
+pub(super) async fn load_image_history(
+    machine: &SessionContext<impl MemberAgent>,
     upload: &mut Upload,
     variables: &[String],
 ) -> ImageHistory {
@@ -50,16 +50,16 @@ pub(super) async fn of_images(
 /// host, so that all hosts agree.
 pub(super) fn record_success(
     upload: &Upload,
-    answers: &Answers,
+    answers: &OutputCache,
     deploy: PastDeploy,
     is_complete: bool,
 ) -> io::Result<()> {
-    let mut directory = Directory::open(&upload.directory.root)?;
+    let mut directory = ProjectDirectory::open(&upload.directory.root)?;
     if directory.record.manifest.project.is_empty() {
         return Ok(());
     }
     if directory.record.history.commits.is_empty() {
-        // If no files were installed, the commits that `of_images` found have not been saved yet.
+        // If no files were installed, the commits that `load_image_history` found have not been saved yet.
         directory
             .record
             .history
@@ -76,7 +76,7 @@ pub(super) fn record_success(
 }
 
 /// Records the deploy of a laptop before version 0.8.0, which names no image variables.
-pub(super) fn record_unasked(upload: &Upload, answers: &Answers) -> io::Result<()> {
+pub(super) fn record_for_legacy_client(upload: &Upload, answers: &OutputCache) -> io::Result<()> {
     let last = upload.directory.record.history.deploys.last();
     let deploy = PastDeploy {
         number: last.map_or(0, |last| last.number + 1),

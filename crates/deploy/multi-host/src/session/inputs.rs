@@ -10,17 +10,21 @@ use catalog::Timestamp;
 use compose::{
     engine::volumes::has_own_files,
     files::{
-        self, Directory, below,
-        content::{Content, HASHED_BYTES_MAX, quick_id},
+        self, ProjectDirectory,
+        content::{FileContent, HASHED_BYTES_MAX, quick_id},
+        relative_path,
         scratch::VIEW,
         tree::{is_placeholder, sample},
     },
     plan::Plan,
-    project::{Files, Mount, MountSource, Role, contents::resolved, sections::unescaped},
+    project::{
+        FileState, MountRole, MountSource, ServiceMount, contents::resolve_symlinks,
+        sections::unescaped,
+    },
 };
 use docker::DockerClient;
 
-use crate::messages::{Access, DataMount, HostFiles, Input};
+use crate::messages::{Access, DataMount, HostFiles, MountInput};
 
 /// Maximum number of entries of a mount that are read.
 const ENTRIES_MAX: usize = 10_000;
@@ -28,24 +32,24 @@ const ENTRIES_MAX: usize = 10_000;
 const HASHED_MAX: usize = 100;
 
 /// Inspects mounts, using the project directory both before and after the deploy.
-pub(super) struct Inspector<'a> {
+pub(super) struct MountInspector<'a> {
     docker: &'a DockerClient,
     plan: &'a Plan<'a>,
-    installed: Directory,
-    view: &'a Directory,
+    installed: ProjectDirectory,
+    view: &'a ProjectDirectory,
     /// The root of the file system in the view.
     view_prefix: PathBuf,
 }
 
-impl<'a> Inspector<'a> {
+impl<'a> MountInspector<'a> {
     pub(super) fn new(
         docker: &'a DockerClient,
         plan: &'a Plan<'a>,
         scratch: &Path,
-        view: &'a Directory,
+        view: &'a ProjectDirectory,
     ) -> io::Result<Self> {
         let view_prefix = scratch.join(VIEW);
-        let installed = Directory::open(&leave_view(&view_prefix, &view.root))?;
+        let installed = ProjectDirectory::open(&strip_view_prefix(&view_prefix, &view.root))?;
         Ok(Self {
             docker,
             plan,
@@ -56,8 +60,8 @@ impl<'a> Inspector<'a> {
     }
 
     /// When a container first got a mount of the project directory.
-    pub(super) fn in_use_since(&self, mount: &files::Mount) -> Option<SystemTime> {
-        let source = MountSource::Path(resolved(&self.installed.root.join(&mount.path)));
+    pub(super) fn in_use_since(&self, mount: &files::ProjectMount) -> Option<SystemTime> {
+        let source = MountSource::Path(resolve_symlinks(&self.installed.root.join(&mount.path)));
         let records = self
             .plan
             .records
@@ -69,7 +73,7 @@ impl<'a> Inspector<'a> {
         Some(SystemTime::UNIX_EPOCH + age)
     }
 
-    pub(super) async fn inputs(&self) -> Vec<Input> {
+    pub(super) async fn inputs(&self) -> Vec<MountInput> {
         let (plan, mut inputs) = (self.plan, Vec::new());
         for (name, service) in &plan.project.services {
             let is_in_use =
@@ -77,7 +81,7 @@ impl<'a> Inspector<'a> {
             if !is_in_use && !plan.local.contains(name.as_str()) {
                 continue;
             }
-            let new = |target: &str, access| Input {
+            let new = |target: &str, access| MountInput {
                 mount: DataMount {
                     service: name.clone(),
                     target: target.trim_end_matches('/').to_owned(),
@@ -85,16 +89,17 @@ impl<'a> Inspector<'a> {
                 },
                 access,
                 is_in_use,
-                ..Input::default()
+                ..MountInput::default()
             };
             for mount in service.volumes.iter().filter(|mount| {
-                !service.shows_host(mount, &self.installed.root) && !plan.project.has_driver(mount)
+                !service.exposes_host(mount, &self.installed.root)
+                    && !plan.project.has_driver(mount)
             }) {
                 let mut input = new(&mount.target, self.access(name, mount));
                 match &mount.real_source {
                     Some(MountSource::Path(_)) => {
                         let contents = plan.project.contents(mount);
-                        input.is_written = contents.files == Files::Data && contents.shows_use;
+                        input.is_written = contents.files == FileState::Data && contents.shows_use;
                         self.inspect_path(&mut input, &mount.source);
                     }
                     Some(source @ MountSource::Volume(volume))
@@ -107,7 +112,7 @@ impl<'a> Inspector<'a> {
                 }
                 inputs.push(input);
             }
-            for grant in plan.project.grants(service) {
+            for grant in plan.project.secrets_and_configs(service) {
                 if let (Some(name), Some(file)) = (grant["name"].as_str(), grant["file"].as_str()) {
                     let mut input = new(name, Access::ReadOnly);
                     self.inspect_path(&mut input, file);
@@ -118,7 +123,7 @@ impl<'a> Inspector<'a> {
         inputs
     }
 
-    fn access(&self, name: &str, mount: &Mount) -> Access {
+    fn access(&self, name: &str, mount: &ServiceMount) -> Access {
         let project = self.plan.project;
         let active = project
             .services
@@ -126,18 +131,21 @@ impl<'a> Inspector<'a> {
             .filter(|(other, _)| self.plan.is_active(other));
         let mut writable = active.flat_map(|(_, other)| other.data_mounts());
         match mount.role {
-            Role::Data | Role::Logs => Access::Data,
-            Role::Config if project.services[name].data_label() != Some(false) => Access::Config,
-            Role::ReadOnly
-                if writable.any(|other| !other.is_source && project.are_split(mount, other)) =>
+            MountRole::Data | MountRole::Logs => Access::Data,
+            MountRole::Config if project.services[name].data_label() != Some(false) => {
+                Access::Config
+            }
+            MountRole::ReadOnly
+                if writable
+                    .any(|other| !other.is_source && project.share_local_files(mount, other)) =>
             {
                 Access::Data
             }
-            Role::Config | Role::ReadOnly | Role::System => Access::ReadOnly,
+            MountRole::Config | MountRole::ReadOnly | MountRole::System => Access::ReadOnly,
         }
     }
 
-    async fn inspect_volume(&self, input: &mut Input, volume: &str) {
+    async fn inspect_volume(&self, input: &mut MountInput, volume: &str) {
         volume.clone_into(&mut input.mount.source);
         let container = self.plan.last_container(&input.mount.service);
         let image = container.map(|container| &*container.image_id);
@@ -150,10 +158,10 @@ impl<'a> Inspector<'a> {
         };
     }
 
-    fn inspect_path(&self, input: &mut Input, declared: &str) {
-        let path = leave_view(&self.view_prefix, Path::new(&unescaped(declared)));
+    fn inspect_path(&self, input: &mut MountInput, declared: &str) {
+        let path = strip_view_prefix(&self.view_prefix, Path::new(&unescaped(declared)));
         input.mount.source = path.display().to_string();
-        input.project_path = below(&self.installed.root, &path);
+        input.project_path = relative_path(&self.installed.root, &path);
         let next = input
             .project_path
             .as_ref()
@@ -161,7 +169,9 @@ impl<'a> Inspector<'a> {
         input.is_missing = matches!(next.as_ref().unwrap_or(&path).try_exists(), Ok(false));
         if let Some(inner) = &input.project_path {
             let manifest = &self.view.record.manifest;
-            let real = manifest.behind_link(inner).unwrap_or_else(|| inner.clone());
+            let real = manifest
+                .resolve_link(inner)
+                .unwrap_or_else(|| inner.clone());
             input.is_sent = !input.is_missing
                 && manifest
                     .entries_in(&real)
@@ -188,25 +198,28 @@ impl<'a> Inspector<'a> {
         let previous = container
             .and_then(|container| container.binds.get(&input.mount.target))
             .filter(|previous| {
-                resolved(Path::new(previous)) != resolved(&path)
+                resolve_symlinks(Path::new(previous)) != resolve_symlinks(&path)
                     && self.host_files(Path::new(previous), Access::ReadOnly) != HostFiles::None
             });
         input.previous_source = previous.cloned();
     }
 
-    fn is_unfinished_copy(&self, input: &Input) -> bool {
+    fn is_unfinished_copy(&self, input: &MountInput) -> bool {
         let mut copies = self.installed.record.copies.iter();
         !input.is_in_use
             && copies.any(|copy| Path::new(&input.mount.source).starts_with(&copy.source))
     }
 
     fn host_files(&self, path: &Path, access: Access) -> HostFiles {
-        let (real, root) = (resolved(path), resolved(&self.installed.root));
+        let (real, root) = (
+            resolve_symlinks(path),
+            resolve_symlinks(&self.installed.root),
+        );
         let is_from_checkout = |file: &Path| {
             let through_link = path.join(file.strip_prefix(&real).unwrap_or(file));
-            let names = below(&root, file)
+            let names = relative_path(&root, file)
                 .into_iter()
-                .chain(below(&self.installed.root, &through_link));
+                .chain(relative_path(&self.installed.root, &through_link));
             names
                 .into_iter()
                 .any(|name| self.is_from_checkout(&name, access == Access::Config && file == real))
@@ -243,7 +256,7 @@ impl<'a> Inspector<'a> {
         own.sort();
         let lines = own
             .iter()
-            .map(|file| Some(below(&real, file)? + &quick_id(file)?));
+            .map(|file| Some(relative_path(&real, file)? + &quick_id(file)?));
         HostFiles::Some(
             lines
                 .collect::<Option<String>>()
@@ -262,7 +275,7 @@ impl<'a> Inspector<'a> {
         let was_sent = old.manifest.entry(name).is_some();
         if was_sent
             && may_be_written
-            && let Ok(Some(found)) = Content::of(&self.installed.root.join(name))
+            && let Ok(Some(found)) = FileContent::from_path(&self.installed.root.join(name))
         {
             return old.was_sent(name, &found)
                 || new
@@ -273,7 +286,7 @@ impl<'a> Inspector<'a> {
     }
 }
 
-fn leave_view(prefix: &Path, path: &Path) -> PathBuf {
+fn strip_view_prefix(prefix: &Path, path: &Path) -> PathBuf {
     Path::new("/")
         .join(path.strip_prefix(prefix).unwrap_or(path))
         .components()

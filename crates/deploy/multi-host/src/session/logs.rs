@@ -28,19 +28,19 @@ use crate::{messages::LogSelection, transport::lines::next_line};
 /// Maximum wait for a Docker event before responding to the laptop.
 const EVENT_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub(super) struct Followers {
+pub(super) struct LogFollowers {
     project: String,
     selection: LogSelection,
     events: EventStream,
     containers: Vec<Container>,
     /// The state of each container's log, by container ID.
-    logs: BTreeMap<String, Log>,
+    logs: BTreeMap<String, LogState>,
     /// The containers that have started since their `docker logs` did, which exits with the run
     /// that it attached to.
     restarted: BTreeSet<String>,
 }
 
-enum Log {
+enum LogState {
     Open(Follower),
     /// `docker logs` has exited. Holds the timestamp of the last line.
     Ended(Option<Timestamp>),
@@ -63,7 +63,7 @@ struct Formatter {
     latest: Option<Timestamp>,
 }
 
-impl Followers {
+impl LogFollowers {
     pub(super) async fn start(
         docker: &DockerClient,
         project: &str,
@@ -83,7 +83,7 @@ impl Followers {
             let follower = followers.follow(container, &followers.selection.start_flags(), None)?;
             followers
                 .logs
-                .insert(container.id.clone(), Log::Open(follower));
+                .insert(container.id.clone(), LogState::Open(follower));
         }
         Ok(followers)
     }
@@ -97,7 +97,7 @@ impl Followers {
             self.list(docker).await?;
         }
         for log in self.logs.values_mut() {
-            if let Log::Open(follower) = log
+            if let LogState::Open(follower) = log
                 && let Some(ended) = follower.try_finish()
             {
                 *log = ended;
@@ -105,13 +105,22 @@ impl Followers {
         }
         self.resume()?;
 
-        if !self.logs.is_empty() && self.logs.values().all(|log| matches!(log, Log::Failed)) {
+        if !self.logs.is_empty()
+            && self
+                .logs
+                .values()
+                .all(|log| matches!(log, LogState::Failed))
+        {
             return Err(Error::msg("`docker logs` failed; see its output above"));
         }
         let may_print = |container: &Container| {
-            !container.is_stopped() && !matches!(self.logs.get(&container.id), Some(Log::Failed))
+            !container.is_stopped()
+                && !matches!(self.logs.get(&container.id), Some(LogState::Failed))
         };
-        Ok(self.logs.values().any(|log| matches!(log, Log::Open(_)))
+        Ok(self
+            .logs
+            .values()
+            .any(|log| matches!(log, LogState::Open(_)))
             || self.containers.iter().any(may_print)
             || lock::has_rollout(&self.project))
     }
@@ -127,7 +136,7 @@ impl Followers {
         });
         let exists = |id: &String| self.containers.iter().any(|container| container.id == *id);
         self.logs
-            .retain(|id, log| exists(id) || matches!(log, Log::Open(_)));
+            .retain(|id, log| exists(id) || matches!(log, LogState::Open(_)));
         self.restarted.retain(exists);
         Ok(())
     }
@@ -136,13 +145,14 @@ impl Followers {
         for container in &self.containers {
             let printed_until = match self.logs.get(&container.id) {
                 None => None,
-                Some(Log::Ended(time)) => *time,
-                Some(Log::Open(_) | Log::Failed) => continue,
+                Some(LogState::Ended(time)) => *time,
+                Some(LogState::Open(_) | LogState::Failed) => continue,
             };
             if self.restarted.remove(&container.id) {
                 let since = Vec::from_iter(printed_until.map(|time| format!("--since={time}")));
                 let follower = self.follow(container, &since, printed_until)?;
-                self.logs.insert(container.id.clone(), Log::Open(follower));
+                self.logs
+                    .insert(container.id.clone(), LogState::Open(follower));
             }
         }
         Ok(())
@@ -163,11 +173,14 @@ impl Followers {
             .stdout(input.try_clone()?)
             .stderr(input)
             .spawn()?;
-        let names = self.containers.iter().map(|other| self.title(other).len());
+        let names = self
+            .containers
+            .iter()
+            .map(|other| self.short_name(other).len());
         let formatter = Formatter {
             prefix: format!(
                 "{:1$}  | ",
-                self.title(container),
+                self.short_name(container),
                 names.max().unwrap_or_default()
             ),
             shows_times: self.selection.timestamps,
@@ -182,7 +195,7 @@ impl Followers {
     }
 
     /// The container's name without the project prefix, such as `web-1`.
-    fn title<'a>(&self, container: &'a Container) -> &'a str {
+    fn short_name<'a>(&self, container: &'a Container) -> &'a str {
         let name = container.display_name();
         name.strip_prefix(&format!("{}-", self.project))
             .unwrap_or(name)
@@ -190,14 +203,14 @@ impl Followers {
 }
 
 impl Follower {
-    fn try_finish(&mut self) -> Option<Log> {
+    fn try_finish(&mut self) -> Option<LogState> {
         let latest = self
             .printing
             .take_if(|printing| printing.is_finished())?
             .join();
         Some(match (self.docker.wait(), latest) {
-            (Ok(status), Ok(latest)) if status.success() => Log::Ended(latest),
-            _ => Log::Failed,
+            (Ok(status), Ok(latest)) if status.success() => LogState::Ended(latest),
+            _ => LogState::Failed,
         })
     }
 }

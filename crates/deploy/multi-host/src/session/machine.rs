@@ -8,14 +8,14 @@ use deploy_state::{DeployEvent, DeployGoal, ServiceStatus};
 use docker::DockerClient;
 use problem::Error;
 
-use crate::messages::{Description, Opening};
+use crate::messages::{HostDescription, SessionOptions};
 
 /// Requests to this host's agent. Services are identified by their cluster-wide names.
 #[allow(async_fn_in_trait, reason = "a session runs in one task")]
-pub trait Member: Cluster {
+pub trait MemberAgent: Cluster {
     async fn hostname(&self) -> Result<String, Error>;
     /// Fills in the host's name, key and members. Waits briefly for an agent that has just started.
-    async fn describe(&self, host: &mut Description) -> Result<(), Error>;
+    async fn describe(&self, host: &mut HostDescription) -> Result<(), Error>;
     async fn instances(&self) -> Result<Vec<Instance>, Error>;
     async fn homes(&self) -> Result<Homes, Error>;
     async fn forget_home(&self, service: &str) -> Result<(), Error>;
@@ -29,23 +29,23 @@ pub trait Member: Cluster {
     /// printed.
     async fn begin_deploy(&self, project: &str, goal: DeployGoal) -> bool;
     /// Reports a later deploy event. The agent also works if it is lost.
-    async fn note_deploy(&self, project: &str, event: DeployEvent);
+    async fn report_deploy_event(&self, project: &str, event: DeployEvent);
     /// Reports the commit of a finished deploy, which is all that an agent with version 0.6.0
     /// records.
-    async fn note_commit(&self, project: &str, commit: Option<&str>);
+    async fn report_commit(&self, project: &str, commit: Option<&str>);
     /// Compares this host's services with their desired state.
     async fn compare(&self, project: &str) -> Result<Vec<ServiceStatus>, Error>;
 }
 
 /// The options, Docker client, agent and console that all requests of a session share.
-pub(super) struct Machine<M> {
-    pub(super) opening: Opening,
+pub(super) struct SessionContext<M> {
+    pub(super) opening: SessionOptions,
     pub(super) docker: DockerClient,
     pub(super) agent: M,
     pub(super) console: Console,
 }
 
-impl<M> Machine<M> {
+impl<M> SessionContext<M> {
     /// The containers of some services, without stand-ins.
     pub(super) async fn containers(&self, names: &[String]) -> Result<Vec<LocalContainer>, Error> {
         let mut containers = engine::containers(&self.docker, &self.opening.project).await?;

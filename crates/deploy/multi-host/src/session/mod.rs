@@ -7,6 +7,7 @@
 
 mod arrival;
 mod backup;
+mod commands;
 mod containers;
 mod data;
 mod departure;
@@ -22,7 +23,6 @@ mod observation;
 pub mod preflight;
 mod preview;
 mod privileges;
-mod programs;
 mod removal;
 mod report;
 mod storage;
@@ -39,21 +39,21 @@ use deploy_state::ServiceStatus;
 use problem::{Error, Exit};
 use serde::Serialize;
 
-pub use self::deployment::PartRequest;
+pub use self::deployment::ChildRequest;
 use self::{
-    data::Received,
+    data::ReceivedCopy,
     departure::Departures,
     deployment::Deployment,
     down::Down,
-    logs::Followers,
-    machine::{Machine, Member},
-    storage::Probe,
+    logs::LogFollowers,
+    machine::{MemberAgent, SessionContext},
+    storage::StorageProbe,
 };
 use crate::{
-    messages::{DataMount, Description, Opening, Request},
+    messages::{DataMount, HostDescription, Request, SessionOptions},
     transport::{
         Frame, Inbox,
-        frames::{GREETING, PROTOCOL},
+        frames::{HELLO_PREFIX, PROTOCOL_VERSION},
     },
 };
 
@@ -61,43 +61,47 @@ use crate::{
 /// before the lock is released.
 #[derive(Default)]
 struct State {
-    description: Description,
+    description: HostDescription,
     deployment: Option<Deployment>,
     departures: Departures,
-    received: Vec<Received>,
-    probe: Option<Probe>,
+    received: Vec<ReceivedCopy>,
+    probe: Option<StorageProbe>,
     down: Option<Down>,
-    followers: Option<Followers>,
+    followers: Option<LogFollowers>,
     lock: Option<UnixDatagram>,
 }
 
 /// Handles requests until the connection closes. `opening` is the command's encoded argument.
-pub async fn run(opening: &str, agent: impl Member, console: Console) -> Result<Exit, Error> {
+pub async fn run(opening: &str, agent: impl MemberAgent, console: Console) -> Result<Exit, Error> {
     // Another session has delegated a single file operation to root.
     if let Ok(operation) = sys::json::decode(opening) {
         compose::files::perform(&operation, &mut io::stdin())?;
         return Ok(Exit::Ok);
     }
-    let mut machine = Machine {
-        opening: Opening::decode(opening)?,
+    let mut machine = SessionContext {
+        opening: SessionOptions::decode(opening)?,
         docker: compose::engine::docker(),
         agent,
         console,
     };
     let opened = privileges::describe_with_access(&mut machine).await;
     if machine.opening.docker.is_empty() || machine.opening.marks_output {
-        writeln!(io::stdout(), "\n{GREETING}{PROTOCOL}")?;
+        writeln!(io::stdout(), "\n{HELLO_PREFIX}{PROTOCOL_VERSION}")?;
     }
     if !machine.opening.docker.is_empty() {
         opened?;
         let error = Command::new("docker").args(&machine.opening.docker).exec();
         return Err(Error::msg(format!("cannot run docker: {error}")));
     }
-    reply(&opened.as_ref().map_or_else(Frame::of_error, Frame::of));
+    reply(
+        &opened
+            .as_ref()
+            .map_or_else(Frame::from_error, Frame::from_message),
+    );
     let Ok(description) = opened else {
         return Ok(Exit::No);
     };
-    let inbox = Inbox::of_stdin();
+    let inbox = Inbox::from_stdin();
     let mut state = State {
         description,
         ..State::default()
@@ -105,10 +109,10 @@ pub async fn run(opening: &str, agent: impl Member, console: Console) -> Result<
     // Any other frame is the rest of a failed stream, and ends the session.
     while let Some(frame @ Frame::Message(_)) = inbox.next() {
         let answer = match frame.message() {
-            Ok(request) => state.answer(request, &machine, &inbox).await,
+            Ok(request) => state.handle_request(request, &machine, &inbox).await,
             Err(unknown) => Err(unknown),
         };
-        reply(&answer.unwrap_or_else(|error| Frame::of_error(&error)));
+        reply(&answer.unwrap_or_else(|error| Frame::from_error(&error)));
     }
     state.departures.resume(&machine).await?;
     Ok(Exit::Ok)
@@ -121,10 +125,10 @@ fn reply(frame: &Frame) {
 }
 
 impl State {
-    async fn answer(
+    async fn handle_request(
         &mut self,
         request: Request,
-        machine: &Machine<impl Member>,
+        machine: &SessionContext<impl MemberAgent>,
         inbox: &Inbox,
     ) -> Result<Frame, Error> {
         let (opening, docker, agent) = (&machine.opening, &machine.docker, &machine.agent);
@@ -138,21 +142,23 @@ impl State {
         match request {
             Request::Describe => {
                 self.description = description::describe(machine).await?;
-                return Ok(Frame::of(&self.description));
+                return Ok(Frame::from_message(&self.description));
             }
-            Request::Lock => return Ok(Frame::of(&self.acquire_lock(machine, inbox))),
+            Request::Lock => return Ok(Frame::from_message(&self.acquire_lock(machine, inbox))),
             Request::Offer(manifest) => {
                 description::check_root(opening, host, &manifest, docker).await?;
                 self.deployment = Some(Deployment::receive(opening, host, manifest, inbox)?);
             }
             Request::Check(request) => {
-                return framed(deployment?.check(machine, request, host, inbox).await);
+                return to_frame(deployment?.check(machine, request, host, inbox).await);
             }
-            Request::Identify(paths) => return Ok(Frame::of(&deployment?.identify(&paths))),
-            Request::Prepare => return framed(deployment?.prepare(inbox)),
+            Request::Identify(paths) => {
+                return Ok(Frame::from_message(&deployment?.identify(&paths)));
+            }
+            Request::Prepare => return to_frame(deployment?.prepare(inbox)),
             Request::RequireRoot => privileges::require_sudo("to join the hosts into a cluster")?,
-            Request::Invite => return framed(programs::invite(&mut as_root()?)),
-            Request::Join(line) => programs::join(&mut as_root()?, &line, machine.console)?,
+            Request::Invite => return to_frame(commands::invite(&mut as_root()?)),
+            Request::Join(line) => commands::join(&mut as_root()?, &line, machine.console)?,
             Request::Begin { revision, hosts } => deployment?.begin(machine, revision, hosts).await,
             Request::Release(request) => deployment?.release(machine, request, inbox).await?,
             Request::Finish(request) => deployment?.finish(machine, &request, inbox).await?,
@@ -162,20 +168,27 @@ impl State {
                     .as_ref()
                     .is_ok_and(|deployment| !deployment.is_tracked) =>
             {
-                return Ok(Frame::of(&Vec::<ServiceStatus>::new()));
+                return Ok(Frame::from_message(&Vec::<ServiceStatus>::new()));
             }
-            Request::Compare => return framed(agent.compare(project).await),
+            Request::Compare => return to_frame(agent.compare(project).await),
             Request::LastLines(id) => {
-                return Ok(Frame::of(&deployment?.last_lines(machine, &id).await));
+                return Ok(Frame::from_message(
+                    &deployment?.last_lines(machine, &id).await,
+                ));
             }
             Request::Measure(mount) => {
-                return framed(data::measure(deployment?, &mount, &path_of(&mount).await?));
+                return to_frame(data::measure(deployment?, &mount, &path_of(&mount).await?));
             }
             Request::Digest(mount) => {
-                return framed(digest::of(&path_of(&mount).await?, &deployment?.upload));
+                return to_frame(digest::compute(
+                    &path_of(&mount).await?,
+                    &deployment?.upload,
+                ));
             }
             Request::ImageHistory(names) => {
-                return Ok(Frame::of(&deployment?.image_history(machine, &names).await));
+                return Ok(Frame::from_message(
+                    &deployment?.image_history(machine, &names).await,
+                ));
             }
             Request::RecordSuccess {
                 deploy,
@@ -192,57 +205,59 @@ impl State {
                 )?;
             }
             Request::Stop(services) => departures.stop(machine, deployment?, &services).await?,
-            Request::Send(mount) => return framed(storage::send(&path_of(&mount).await?, inbox)),
+            Request::Send(mount) => return to_frame(storage::send(&path_of(&mount).await?, inbox)),
             Request::Receive(mount) => {
                 let received = data::receive(machine, deployment?, mount, inbox).await?;
-                let answer = Frame::of(&received.checksum);
+                let answer = Frame::from_message(&received.checksum);
                 self.received.push(received);
                 return Ok(answer);
             }
             Request::MoveHome(host) => departures.move_home(&host, agent).await?,
             Request::CreateProbe(mount) => {
-                let probe = Probe::create(&path_of(&mount).await?)?;
-                return Ok(Frame::of(&self.probe.insert(probe).name));
+                let probe = StorageProbe::create(&path_of(&mount).await?)?;
+                return Ok(Frame::from_message(&self.probe.insert(probe).name));
             }
             Request::FindProbe(mount, name) => {
-                return framed(Probe::exists(&path_of(&mount).await?, &name));
+                return to_frame(StorageProbe::exists(&path_of(&mount).await?, &name));
             }
             Request::RemoveProbe => self.probe = None,
             Request::AbortMove(names) => {
-                return framed(arrival::abort(machine, deployment?, &self.received, &names).await);
+                return to_frame(
+                    arrival::abort(machine, deployment?, &self.received, &names).await,
+                );
             }
             Request::RevertMove(names) => {
-                return framed(departures.revert(machine, &host.name, &names).await);
+                return to_frame(departures.revert(machine, &host.name, &names).await);
             }
             Request::PlanTeardown {
                 removes_volumes,
                 declarations,
             } => {
                 let down = Down::plan(machine, host, removes_volumes, declarations).await?;
-                return Ok(Frame::of(self.down.insert(down).teardown()));
+                return Ok(Frame::from_message(self.down.insert(down).teardown()));
             }
             Request::RemoveServices(names) => {
                 let warnings = down?.removal.remove_services(&names).await?;
                 machine.console.warn(warnings);
             }
             Request::FinishTeardown => down?.finish(machine).await?,
-            Request::Logs(flags, names) => programs::logs(project, &flags, &names, inbox).await?,
+            Request::Logs(flags, names) => commands::logs(project, &flags, &names, inbox).await?,
             Request::FollowLogs(selection) => {
                 let followers = match &mut self.followers {
                     Some(followers) => followers,
-                    none => none.insert(Followers::start(docker, project, selection).await?),
+                    none => none.insert(LogFollowers::start(docker, project, selection).await?),
                 };
-                return framed(followers.update(docker).await);
+                return to_frame(followers.update(docker).await);
             }
         }
-        Ok(Frame::of(&()))
+        Ok(Frame::from_message(&()))
     }
 
     /// Waits for the project's lock, and returns whether another run held it.
-    fn acquire_lock(&mut self, machine: &Machine<impl Member>, inbox: &Inbox) -> bool {
-        let (name, mut has_waited) = (lock::name("up", &machine.opening.project), false);
+    fn acquire_lock(&mut self, machine: &SessionContext<impl MemberAgent>, inbox: &Inbox) -> bool {
+        let (name, mut has_waited) = (lock::lock_name("up", &machine.opening.project), false);
         while !inbox.is_closed() {
-            if let Ok(lock) = lock::try_take(&name) {
+            if let Ok(lock) = lock::try_lock(&name) {
                 self.lock = lock;
                 break;
             }
@@ -250,12 +265,12 @@ impl State {
                 (machine.console.line)("… wait for another `sidecar up` of this project");
             }
             has_waited = true;
-            thread::sleep(lock::INTERVAL);
+            thread::sleep(lock::RETRY_INTERVAL);
         }
         has_waited
     }
 }
 
-fn framed(answer: Result<impl Serialize, impl Into<Error>>) -> Result<Frame, Error> {
-    Ok(Frame::of(&answer.map_err(Into::into)?))
+fn to_frame(answer: Result<impl Serialize, impl Into<Error>>) -> Result<Frame, Error> {
+    Ok(Frame::from_message(&answer.map_err(Into::into)?))
 }

@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use api_types::Instance;
 use compose::engine::project_label;
 
-use super::machine::{Machine, Member};
+use super::machine::{MemberAgent, SessionContext};
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Observation {
+pub(super) struct HostSnapshot {
     /// The IDs of the project's containers, each with whether it is stopped.
     containers: BTreeSet<(String, bool)>,
     instances: BTreeSet<String>,
@@ -17,9 +17,9 @@ pub(super) struct Observation {
     homes: BTreeSet<(String, String)>,
 }
 
-impl Observation {
+impl HostSnapshot {
     /// Captures the current state. Returns `None` if Docker or the agent does not respond.
-    pub(super) async fn take(machine: &Machine<impl Member>) -> Option<Self> {
+    pub(super) async fn take(machine: &SessionContext<impl MemberAgent>) -> Option<Self> {
         let label = project_label(&machine.opening.project);
         let containers = machine.docker.list_labelled(&label).await.ok()?;
         let instances = machine.agent.instances().await.ok()?;

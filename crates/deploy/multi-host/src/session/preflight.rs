@@ -3,24 +3,24 @@
 use std::{collections::BTreeSet, fs, io, path::Path};
 
 use compose::{
+    compose_cli::OutputCache,
     console::Console,
-    data::{doubts::doubts, homes::accept_copies},
+    data::{data_warnings::find_warnings, homes::accept_copies},
     deploy::{Release, effects::Progress, images, inspect, logs},
     engine::image,
     image_check,
     invocation::Invocation,
     notes,
     override_file::renewal::renew_stand_ins,
-    preparation::{Cluster, Facts, Source},
-    programs::Answers,
+    preparation::{Cluster, PlanInputs, ProjectSource},
 };
 use deploy_state::DeployGoal;
 use problem::{Error, Exit};
 use serde::{Deserialize, Serialize};
 
-use super::{containers, inputs::Inspector, preview, report};
+use super::{containers, inputs::MountInspector, preview, report};
 use crate::{
-    messages::{HostReport, Request, Work},
+    messages::{HostReport, HostWork, Request},
     name,
     transport::Frame,
 };
@@ -28,11 +28,11 @@ use crate::{
 /// The child's second response, after the build. Only `work` is sent on to the laptop.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Prepared {
-    pub(super) work: Work,
+    pub(super) work: HostWork,
     pub(super) goal: DeployGoal,
     /// The values to hide in logs.
     pub(super) secrets: Vec<String>,
-    pub(super) answers: Answers,
+    pub(super) answers: OutputCache,
     /// The IDs of the containers that are to be replaced.
     pub(super) outdated: BTreeSet<String>,
     /// Whether the containers, the override file and the stored placement are already as the last stage would leave them.
@@ -49,7 +49,7 @@ pub async fn run(
     console: Console,
 ) -> Result<Exit, Error> {
     let options = &invocation.options;
-    let mut source = Source::find(invocation).await?;
+    let mut source = ProjectSource::find(invocation).await?;
     let directory = source.sent.clone().ok_or_else(|| {
         Error::msg(
             "the Compose file is outside the directory of sidecar.yaml; move sidecar.yaml next to \
@@ -63,26 +63,30 @@ pub async fn run(
     let other_name =
         name::conflict_on_host(&directory.root, &directory.record.manifest, reads_override);
     let files = source.files.names();
-    let found = source.files.of_user.iter().chain(&source.files.variables);
+    let found = source
+        .files
+        .user_files
+        .iter()
+        .chain(&source.files.variables);
     let found_files = found.map(|path| path.display().to_string()).collect();
     let unset_variables = source.project.unset_variables.clone();
     let override_text = fs::read_to_string(&source.target.path).unwrap_or_default();
-    let mut mounts = preview::substitute(scratch, &directory, &mut source)?;
-    let facts = Facts::gather(source, invocation, agent, console).await?;
+    let mut mounts = preview::replace_with_preview(scratch, &directory, &mut source)?;
+    let facts = PlanInputs::gather(source, invocation, agent, console).await?;
     facts.require_locks()?;
     let (mut plan, review) = facts.review(invocation)?;
-    let inspector = Inspector::new(&facts.source.docker, &plan, scratch, &directory)?;
+    let inspector = MountInspector::new(&facts.source.docker, &plan, scratch, &directory)?;
     for mount in &mut mounts {
         mount.in_use_since = inspector.in_use_since(mount);
     }
-    let mut report = report::of_plan(&plan);
+    let mut report = report::from_plan(&plan);
     report.inputs = inspector.inputs().await;
     // Overridden checks and changed file names need a stage to record them.
     let has_overrides = !review.failed_checks.is_empty() || plan.previous.files != files;
     let mut failed_checks = review.failed_checks;
     failed_checks.retain(|check| !plan.previous.has_overridden(&check.id));
-    failed_checks.extend(doubts(&plan));
-    let other_files = plan.previous.change_of_files(&files).map(|warning| {
+    failed_checks.extend(find_warnings(&plan));
+    let other_files = plan.previous.changed_files_warning(&files).map(|warning| {
         warning.fix(
             "if that is a mistake, list the previous files under `files` and `env_files` in \
              sidecar.yaml",
@@ -98,12 +102,12 @@ pub async fn run(
         .into_iter()
         .chain(other_name)
         .chain(other_files)
-        .chain(deployed.filter_map(|name| notes::lost_values(&plan, name)));
-    failed_checks.extend(warnings.map(|warning| warning.demoted().into()));
+        .chain(deployed.filter_map(|name| notes::lost_values_warning(&plan, name)));
+    failed_checks.extend(warnings.map(|warning| warning.into_warning().into()));
     accept_copies(&mut plan);
     renew_stand_ins(&mut plan, options.renew_stand_ins);
     let (draft, meant) = facts.draft(&mut plan).await?;
-    answer(&Frame::of(&HostReport {
+    send_response(&Frame::from_message(&HostReport {
         mounts,
         failed_checks,
         unset_variables,
@@ -118,11 +122,11 @@ pub async fn run(
     };
     let engine = facts.source.engine(draft.path());
     if !options.dry_run {
-        image::provide(&facts.source.docker).await?;
+        image::ensure_exists(&facts.source.docker).await?;
     }
-    images::provide(&engine, &release, options, progress, console).await?;
+    images::build_and_pull(&engine, &release, options, progress, console).await?;
     image_check::enforce(&facts.source.docker, &plan, is_named, options, console).await?;
-    let mut changes = inspect::changes(&engine, &release, options).await?;
+    let mut changes = inspect::collect_changes(&engine, &release, options).await?;
     let mut outdated = changes.outdated.clone();
     // Each stage would apply `--recreate` again, so list these containers in `work.restarted`
     // instead.
@@ -134,14 +138,14 @@ pub async fn run(
         outdated.remove(&container.id);
     }
     let steps = release.steps(&mut changes);
-    let goal = release.goal(&steps, &changes, named);
+    let goal = release.desired_state(&steps, &changes, named);
     let mut work = report::work(&release, &steps);
     work.has_more |= facts.source.target.previous.is_none();
     work.restarted = changes.outdated.difference(&outdated).cloned().collect();
     work.images = containers::moving_images(&facts.source.docker, &plan).await;
     work.data_variables = containers::data_variables(&facts.source.docker, &plan).await;
     work.warnings = notes::deploy_warnings(&release, &changes);
-    work.stops = release.stops(&steps);
+    work.stops = release.stop_first_services(&steps);
     work.stops.retain(|stop| is_named(&stop.service));
     let has_work = !steps.is_empty() || work.has_more || has_overrides || changes.has_leftovers();
     let secrets = logs::secrets(plan.project);
@@ -156,10 +160,10 @@ pub async fn run(
         outdated: changes.outdated,
         is_settled: !has_work && facts.is_committed(plan, &override_text),
     };
-    answer(&Frame::of(&prepared))?;
+    send_response(&Frame::from_message(&prepared))?;
     Ok(Exit::Ok)
 }
 
-fn answer(frame: &Frame) -> Result<(), Error> {
+fn send_response(frame: &Frame) -> Result<(), Error> {
     Ok(frame.write(&mut io::stdout())?)
 }

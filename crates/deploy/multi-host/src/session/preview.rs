@@ -11,10 +11,10 @@ use std::{
 
 use compose::{
     files::{
-        Directory, Mount,
+        ProjectDirectory, ProjectMount,
         scratch::{FILES, VIEW},
     },
-    preparation::Source,
+    preparation::ProjectSource,
     project::{Project, sections::unescaped},
 };
 use problem::{Error, Problem};
@@ -22,14 +22,14 @@ use serde_json::Value;
 
 /// Replaces the project in `source`, which was read in the view `directory`, and its files with the
 /// preview. Returns its mounts.
-pub(super) fn substitute(
+pub(super) fn replace_with_preview(
     scratch: &Path,
-    directory: &Directory,
-    source: &mut Source,
-) -> Result<Vec<Mount>, Error> {
+    directory: &ProjectDirectory,
+    source: &mut ProjectSource,
+) -> Result<Vec<ProjectMount>, Error> {
     let (project, files) = (&mut source.project, &mut source.files);
     let mut document: Value = sys::json::decode(&project.document).unwrap_or_default();
-    leave_view(&mut document, scratch, &directory.root);
+    rewrite_view_paths(&mut document, scratch, &directory.root);
     let document = document.to_string();
 
     let mounts = project.mounts_in(directory);
@@ -62,13 +62,13 @@ pub(super) fn substitute(
     fs::write(&file, document)
         .map_err(|error| Error::msg(format!("cannot write {}: {error}", file.display())))?;
     source.target.path = file.with_extension("yaml");
-    files.of_user = vec![file];
+    files.user_files = vec![file];
     Ok(mounts)
 }
 
 /// Rewrites the paths that lead into the view, where `root` is the project's directory. The files of secrets stay in the view, so
 /// that a build finds the new ones.
-fn leave_view(document: &mut Value, scratch: &Path, root: &Path) {
+fn rewrite_view_paths(document: &mut Value, scratch: &Path, root: &Path) {
     let escaped = |path: &Path| path.display().to_string().replace('$', "$$");
     let view = escaped(&scratch.join(VIEW));
     for (_, service) in document["services"].as_object_mut().into_iter().flatten() {
@@ -85,7 +85,7 @@ fn leave_view(document: &mut Value, scratch: &Path, root: &Path) {
 /// Fails for a build that would use what the host happens to have beside the project. The project was read in the view `directory`.
 pub(super) fn check_contexts(
     scratch: &Path,
-    directory: &Directory,
+    directory: &ProjectDirectory,
     project: &Project,
 ) -> Result<(), Error> {
     for (name, service) in &project.services {

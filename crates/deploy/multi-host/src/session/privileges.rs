@@ -4,24 +4,24 @@
 use std::{env, os::unix::process::CommandExt as _, path::Path};
 
 use compose::files::{
-    OWN_DIRECTORY,
-    privileged::{as_root, is_denied, try_sudo},
+    STATE_DIRECTORY,
+    privileged::{as_root, is_write_denied, try_sudo},
 };
 use problem::{Error, Problem};
 use rustix::process::geteuid;
 
 use super::{
     description::describe,
-    machine::{Machine, Member},
+    machine::{MemberAgent, SessionContext},
 };
-use crate::messages::Description;
+use crate::messages::HostDescription;
 
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 
 /// Describes the host. If the user lacks a needed privilege, re-executes the session as root.
 pub(super) async fn describe_with_access(
-    machine: &mut Machine<impl Member>,
-) -> Result<Description, Error> {
+    machine: &mut SessionContext<impl MemberAgent>,
+) -> Result<HostDescription, Error> {
     let opening = &mut machine.opening;
     if opening.home.is_empty() {
         let home = env::home_dir().and_then(|home| home.canonicalize().ok());
@@ -34,10 +34,10 @@ pub(super) async fn describe_with_access(
     let purpose = match &described {
         _ if geteuid().is_root() => return described,
         _ if opening.needs_root => "to move data",
-        Err(_) if is_denied(Path::new(DOCKER_SOCKET)) => "to use Docker",
+        Err(_) if is_write_denied(Path::new(DOCKER_SOCKET)) => "to use Docker",
         Ok(host)
             if opening.writes_files
-                && is_denied(&Path::new(&host.directory).join(OWN_DIRECTORY)) =>
+                && is_write_denied(&Path::new(&host.directory).join(STATE_DIRECTORY)) =>
         {
             "to write to the project's directory"
         }

@@ -5,20 +5,22 @@
 use std::collections::BTreeSet;
 
 use compose::{
-    engine::{self, Store, describe_all, forwarder, list_volumes, project_label, run_stop_hooks},
+    engine::{
+        self, PlacementStore, describe_all, forwarder, list_volumes, project_label, run_stop_hooks,
+    },
     errors::Context as _,
     project::{LocalContainer, MountRecord, MountSource, Project, SavedContainer},
-    rules::teardown::{Declarations, Reason, Verdict, VolumeFacts, judge},
+    rules::teardown::{KeepReason, VolumeAction, VolumeDeclarations, VolumeFacts, decide_volume},
 };
 use discovery::{
     docker::{
         compose::{ONE_OFF, PROJECT},
         project::DATA,
     },
-    parse_switch,
+    parse_bool,
 };
-use docker::{Description, DockerClient, Filter};
-use problem::{Error, Problem, shell_word};
+use docker::{ContainerInspect, DockerClient, Filter};
+use problem::{Error, Problem, shell_quote};
 
 use super::{containers, report};
 use crate::messages::{DataMount, Teardown};
@@ -28,11 +30,11 @@ const CONFLICT: u16 = 409;
 
 /// What the user wants done with the project's volumes.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Volumes<'a> {
+pub(super) enum VolumePolicy<'a> {
     Keep,
     /// Delete volumes, as allowed by the declarations in each readable version of the Compose
     /// files.
-    Delete(&'a [Declarations]),
+    Delete(&'a [VolumeDeclarations]),
 }
 
 /// A planned removal.
@@ -56,7 +58,7 @@ impl Removal {
         docker: &DockerClient,
         name: &str,
         project: Project,
-        volumes: Volumes<'_>,
+        volumes: VolumePolicy<'_>,
     ) -> Result<Self, Error> {
         // The project label alone is not enough: it may be inherited from an image that Compose
         // built.
@@ -65,7 +67,7 @@ impl Removal {
             &[Filter::Label(&project_label(name)), Filter::Label(ONE_OFF)],
         )
         .await?;
-        let placement = Store::open(docker, name).await?.placement()?;
+        let placement = PlacementStore::open(docker, name).await?.placement()?;
         let knows_directory = placement
             .as_ref()
             .is_some_and(|placement| placement.directory.is_some());
@@ -91,7 +93,7 @@ impl Removal {
             let container = LocalContainer::new(name, description);
             let needs_container = |record: &&MountRecord| match record.source {
                 MountSource::Volume(_) => false,
-                MountSource::Anonymous(_) => matches!(volumes, Volumes::Keep),
+                MountSource::Anonymous(_) => matches!(volumes, VolumePolicy::Keep),
                 MountSource::Path(_) => !knows_directory,
             };
             if is_disposable(description) || removal.project.is_job(&container.service) {
@@ -104,7 +106,7 @@ impl Removal {
             }
             removal.add_container(container);
         }
-        for description in forwarder::of_project(docker, name).await? {
+        for description in forwarder::list_for_project(docker, name).await? {
             let mut container = LocalContainer::new(name, &description);
             container.is_stand_in = true;
             removal.add_container(container);
@@ -120,7 +122,7 @@ impl Removal {
             );
         }
         removal.add_networks(name).await?;
-        if let Volumes::Delete(files) = volumes {
+        if let VolumePolicy::Delete(files) = volumes {
             removal.add_volumes(files).await?;
         }
         Ok(removal)
@@ -187,7 +189,7 @@ impl Removal {
             let users = describe_all(&self.docker, &[Filter::Network(name)]).await?;
             match users
                 .iter()
-                .map(Description::name)
+                .map(ContainerInspect::name)
                 .find(|user| self.stays(user))
             {
                 Some(user) => self.teardown.warnings.push(Problem::warning(
@@ -203,7 +205,7 @@ impl Removal {
         Ok(())
     }
 
-    async fn add_volumes(&mut self, files: &[Declarations]) -> Result<(), Error> {
+    async fn add_volumes(&mut self, files: &[VolumeDeclarations]) -> Result<(), Error> {
         for volume in list_volumes(&self.docker, &[]).await? {
             let name = &volume.name;
             let mut facts = VolumeFacts {
@@ -217,18 +219,21 @@ impl Removal {
                 other_user: None,
             };
             // A host may have thousands of volumes, and finding the users of one takes a request.
-            if judge(&self.name, facts, files) == Verdict::Unrelated {
+            if decide_volume(&self.name, facts, files) == VolumeAction::Unrelated {
                 continue;
             }
             let users = describe_all(&self.docker, &[Filter::MountAt(name)]).await?;
             facts.other_user = users
                 .iter()
-                .map(Description::name)
+                .map(ContainerInspect::name)
                 .find(|user| self.stays(user));
-            match judge(&self.name, facts, files) {
-                Verdict::Delete => self.teardown.volumes.push(volume.name),
-                Verdict::Keep(reason) => self.teardown.warnings.push(kept_volume(name, reason)),
-                Verdict::Unrelated => {}
+            match decide_volume(&self.name, facts, files) {
+                VolumeAction::Delete => self.teardown.volumes.push(volume.name),
+                VolumeAction::Keep(reason) => self
+                    .teardown
+                    .warnings
+                    .push(kept_volume_warning(name, reason)),
+                VolumeAction::Unrelated => {}
             }
         }
         Ok(())
@@ -269,9 +274,14 @@ impl Removal {
                 && services.contains(&container.service)
                 && !self.disposable.contains(&container.name)
         });
-        let store = Store::open(&self.docker, &self.name).await?;
+        let store = PlacementStore::open(&self.docker, &self.name).await?;
         store
-            .save_containers(stopped.into_iter().map(SavedContainer::of).collect())
+            .save_containers(
+                stopped
+                    .into_iter()
+                    .map(SavedContainer::from_container)
+                    .collect(),
+            )
             .await
     }
 
@@ -319,7 +329,7 @@ impl Removal {
 }
 
 /// Warns that a volume of the project is kept, since the user may expect it to be deleted.
-fn kept_volume(name: &str, reason: Reason<'_>) -> Problem {
+fn kept_volume_warning(name: &str, reason: KeepReason<'_>) -> Problem {
     let warning = |cause: &str| {
         Problem::warning(
             "down",
@@ -327,18 +337,18 @@ fn kept_volume(name: &str, reason: Reason<'_>) -> Problem {
         )
     };
     match reason {
-        Reason::External => warning("your Compose file or the deployed one calls it external"),
-        Reason::MaybeExternal => {
+        KeepReason::External => warning("your Compose file or the deployed one calls it external"),
+        KeepReason::MaybeExternal => {
             warning("a Compose file with invalid YAML or an unset variable may call it external")
         }
-        Reason::UsedBy(user) => warning(&format!("the container {user} uses it")),
-        Reason::Undeclared => warning("no readable Compose file declares it")
+        KeepReason::UsedBy(user) => warning(&format!("the container {user} uses it")),
+        KeepReason::Undeclared => warning("no readable Compose file declares it")
             .fix("if you no longer need it, run this on the host")
-            .run(format!("docker volume rm {}", shell_word(name))),
+            .run(format!("docker volume rm {}", shell_quote(name))),
     }
 }
 
-fn is_disposable(container: &Description) -> bool {
+fn is_disposable(container: &ContainerInspect) -> bool {
     let label = |name| container.config.label(name);
-    label(ONE_OFF) == Some("True") || label(DATA).and_then(parse_switch) == Some(false)
+    label(ONE_OFF) == Some("True") || label(DATA).and_then(parse_bool) == Some(false)
 }

@@ -1,22 +1,24 @@
 //! A plan and its steps, as the host reports them to the laptop. Pure.
 
 use compose::{
-    data::{hazards, local::present_records},
+    data::{hazards, local::current_records},
     deploy::{Release, Step},
     plan::Plan,
-    project::{MountSource, Project, Role},
-    rules::{Action, Data},
+    project::{MountRole, MountSource, Project},
+    rules::{Action, DataState},
 };
 use docker::is_for_logs_or_sockets;
 
-use crate::messages::{self, HostReport, Service, Work};
+use crate::messages::{self, HostReport, HostWork, Service};
 
-pub(super) fn of_plan(plan: &Plan<'_>) -> HostReport {
+pub(super) fn from_plan(plan: &Plan<'_>) -> HostReport {
     let mut report = HostReport::default();
     for name in plan.names() {
         let data = hazards::data_state(plan, name);
         report.services.push(service(plan, name, data));
-        let running = plan.elsewhere(name).filter(|instance| !instance.is_gone());
+        let running = plan
+            .remote_instances(name)
+            .filter(|instance| !instance.is_gone());
         report
             .other_hosts
             .extend(running.map(|instance| instance.hostname.clone()));
@@ -24,7 +26,7 @@ pub(super) fn of_plan(plan: &Plan<'_>) -> HostReport {
     report
 }
 
-fn service(plan: &Plan<'_>, name: &str, data: Data) -> Service {
+fn service(plan: &Plan<'_>, name: &str, data: DataState) -> Service {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let has_same_files = |other: &str| {
         let mut theirs = project.services[other].volumes.iter();
@@ -32,7 +34,7 @@ fn service(plan: &Plan<'_>, name: &str, data: Data) -> Service {
             service
                 .volumes
                 .iter()
-                .any(|own| project.are_split(own, theirs))
+                .any(|own| project.share_local_files(own, theirs))
         })
     };
     let is_required = plan.local.iter().any(|local| {
@@ -42,7 +44,7 @@ fn service(plan: &Plan<'_>, name: &str, data: Data) -> Service {
                 .any(|required| required == name)
     });
     Service {
-        qualified: project.qualified(name),
+        qualified: project.qualified_name(name),
         is_active: (service.is_enabled() || is_required) && service.replicas() > 0,
         is_job: project.is_job(name),
         is_local: plan.local.contains(name) && plan.is_active(name),
@@ -51,8 +53,8 @@ fn service(plan: &Plan<'_>, name: &str, data: Data) -> Service {
             .is_some_and(|container| container.is_running && container.is_unmanaged()),
         is_built: service.build.is_some(),
         image: service.image.clone(),
-        shares: others(project, name, |other| {
-            has_same_files(other) || !project.shared(name, other).is_empty()
+        shares: other_services(project, name, |other| {
+            has_same_files(other) || !project.shared_resources(name, other).is_empty()
         }),
         data,
         home: plan.home(name).map(|home| home.host.clone()),
@@ -67,14 +69,14 @@ pub(super) fn dependencies(project: &Project, name: &str) -> Service {
     Service {
         name: name.to_owned(),
         depends_on: service.depends_on.keys().cloned().collect(),
-        calls: others(project, name, |other| {
-            project.joins(other, name) || project.names(name, other)
+        calls: other_services(project, name, |other| {
+            project.joins(other, name) || project.refers_to(name, other)
         }),
         ..Service::default()
     }
 }
 
-fn others(project: &Project, name: &str, is_meant: impl Fn(&str) -> bool) -> Vec<String> {
+fn other_services(project: &Project, name: &str, is_meant: impl Fn(&str) -> bool) -> Vec<String> {
     let names = project.services.keys();
     names
         .filter(|other| *other != name && is_meant(other))
@@ -82,9 +84,9 @@ fn others(project: &Project, name: &str, is_meant: impl Fn(&str) -> bool) -> Vec
         .collect()
 }
 
-fn data_mounts(plan: &Plan<'_>, name: &str, data: Data) -> Vec<messages::DataMount> {
-    let records = if data == Data::Here {
-        present_records(plan, name)
+fn data_mounts(plan: &Plan<'_>, name: &str, data: DataState) -> Vec<messages::DataMount> {
+    let records = if data == DataState::Here {
+        current_records(plan, name)
     } else {
         Vec::new()
     };
@@ -106,7 +108,7 @@ fn data_mounts(plan: &Plan<'_>, name: &str, data: Data) -> Vec<messages::DataMou
     // A writable text file does not make a service stateful, but a stateful service may write to it
     // too.
     for mount in &plan.project.services[name].volumes {
-        if let (Role::Config, Some(source)) = (mount.role, &mount.real_source) {
+        if let (MountRole::Config, Some(source)) = (mount.role, &mount.real_source) {
             found.push((mount.target.trim_end_matches('/'), source));
         }
     }
@@ -120,15 +122,15 @@ fn data_mounts(plan: &Plan<'_>, name: &str, data: Data) -> Vec<messages::DataMou
     found.into_iter().map(data_mount).collect()
 }
 
-pub(super) fn work(release: &Release<'_>, steps: &[Step<'_>]) -> Work {
+pub(super) fn work(release: &Release<'_>, steps: &[Step<'_>]) -> HostWork {
     let (placement, previous) = (&release.plan.placement, &release.plan.previous);
     let has_more = placement.services != previous.services
         || placement.profiles != previous.profiles
         || !release.plan.resumed_containers().is_empty();
-    let mut work = Work {
+    let mut work = HostWork {
         has_more,
         is_override_outdated: placement.sets_name != previous.sets_name,
-        ..Work::default()
+        ..HostWork::default()
     };
     // A renamed service replaces its orphan, which must be restored if the new one fails.
     let retires = steps.iter().any(|step| matches!(step, Step::Retire(_)));

@@ -14,16 +14,16 @@ use std::{
 };
 
 use compose::files::{
-    at,
     content::{self, add_to_hash, make_directory},
     tree::{files, walk},
+    with_path,
 };
 use data_encoding::HEXLOWER;
 use problem::Error;
 use ring::digest::{Context, SHA256};
 
 use crate::{
-    messages::Extent,
+    messages::DiskUsage,
     transport::{
         Frame, Inbox,
         frames::{next_chunk, stream},
@@ -39,21 +39,21 @@ const TAR_FLAGS: [&str; 5] = [
 ];
 /// The fixed name of the mount source inside an archive, since its real name may differ between
 /// hosts.
-const NAME: &str = "data";
+const ARCHIVE_ROOT: &str = "data";
 
 /// Measures the used and free space at a path, which need not exist.
-pub(super) fn measure(path: &Path) -> io::Result<Extent> {
+pub(super) fn measure(path: &Path) -> io::Result<DiskUsage> {
     let tar = Command::new("tar").arg("--version").output();
     if !tar.is_ok_and(|tar| tar.stdout.starts_with(b"tar (GNU")) {
         return Err(io::Error::other(
             "--move-data needs GNU tar; install it on the host",
         ));
     }
-    let mut extent = Extent {
+    let mut extent = DiskUsage {
         free_bytes: free_bytes(path)?,
-        ..Extent::default()
+        ..DiskUsage::default()
     };
-    if path.try_exists().map_err(at(path))? {
+    if path.try_exists().map_err(with_path(path))? {
         // A move replaces every file, so none is exempt here.
         for entry in walk(path, |_| true) {
             let (_, metadata) = entry?;
@@ -73,7 +73,7 @@ pub(super) fn free_bytes(path: &Path) -> io::Result<u64> {
         .ancestors()
         .find(|above| above.exists())
         .unwrap_or(path);
-    let disk = rustix::fs::statvfs(existing).map_err(|error| at(path)(error.into()))?;
+    let disk = rustix::fs::statvfs(existing).map_err(|error| with_path(path)(error.into()))?;
     Ok(disk.f_bavail * disk.f_frsize)
 }
 
@@ -96,24 +96,26 @@ pub(super) fn fingerprint(root: &Path) -> io::Result<String> {
 /// An empty file that shows whether another host mounts the same storage. Comparing inodes would mistake the clone of a machine for
 /// that. The file is deleted on drop.
 #[derive(Debug)]
-pub(super) struct Probe {
+pub(super) struct StorageProbe {
     pub name: String,
     file: PathBuf,
 }
 
-impl Probe {
+impl StorageProbe {
     pub(super) fn create(mount: &Path) -> io::Result<Self> {
         let name = format!(
             ".sidecar-probe-{:x}",
             UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos()
         );
         let file = Self::path(mount, &name);
-        File::create_new(&file).map_err(at(&file))?;
+        File::create_new(&file).map_err(with_path(&file))?;
         Ok(Self { name, file })
     }
 
     pub(super) fn exists(mount: &Path, name: &str) -> io::Result<bool> {
-        Self::path(mount, name).try_exists().map_err(at(mount))
+        Self::path(mount, name)
+            .try_exists()
+            .map_err(with_path(mount))
     }
 
     fn path(mount: &Path, name: &str) -> PathBuf {
@@ -125,7 +127,7 @@ impl Probe {
     }
 }
 
-impl Drop for Probe {
+impl Drop for StorageProbe {
     fn drop(&mut self) {
         // A leftover empty file is harmless.
         let _ = fs::remove_file(&self.file);
@@ -135,14 +137,14 @@ impl Drop for Probe {
 /// Streams an archive to stdout, and returns the checksum. The checksum is taken afterwards, so
 /// that it reveals writes during the copy.
 pub(super) fn send(path: &Path, inbox: &Inbox) -> Result<String, Error> {
-    let mut tar = tar(path, NAME);
+    let mut tar = tar(path, ARCHIVE_ROOT);
     tar.args(["--create", "--sparse", "--warning=no-file-ignored", "--"])
         .arg(path.file_name().unwrap_or_default());
     let mut tar = tar
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()
-        .map_err(at(path))?;
+        .map_err(with_path(path))?;
     inbox.supervise(&tar);
     let mut archive = tar.stdout.take().expect("it is piped");
     let outcome = stream(
@@ -161,13 +163,13 @@ pub(super) fn receive(path: &Path, inbox: &Inbox) -> Result<String, Error> {
     make_directory(path.parent().unwrap_or(path))?;
     // Delete only the entries, since the directory itself may be a mount point.
     for entry in path.read_dir().into_iter().flatten() {
-        let entry = entry.map_err(at(path))?;
-        let remove = if entry.file_type().map_err(at(path))?.is_dir() {
+        let entry = entry.map_err(with_path(path))?;
+        let remove = if entry.file_type().map_err(with_path(path))?.is_dir() {
             fs::remove_dir_all
         } else {
             fs::remove_file
         };
-        remove(entry.path()).map_err(at(path))?;
+        remove(entry.path()).map_err(with_path(path))?;
     }
     let mut tar = tar(
         path,
@@ -182,14 +184,14 @@ pub(super) fn receive(path: &Path, inbox: &Inbox) -> Result<String, Error> {
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .spawn()
-        .map_err(at(path))?;
+        .map_err(with_path(path))?;
     inbox.supervise(&tar);
     let outcome = inbox.receive(tar.stdin.as_mut().expect("it is piped"), path);
     finish(tar, inbox, path)?;
     outcome?;
     File::open(path)
         .and_then(|file| Ok(rustix::fs::syncfs(file)?))
-        .map_err(at(path))?;
+        .map_err(with_path(path))?;
     Ok(checksum(path)?)
 }
 
@@ -244,7 +246,7 @@ fn checksum(root: &Path) -> io::Result<String> {
         }
         if metadata.is_file() || metadata.is_symlink() {
             hash.update(&metadata.len().to_be_bytes());
-            add_to_hash(&mut hash, content::open(path)?).map_err(at(path))?;
+            add_to_hash(&mut hash, content::open(path)?).map_err(with_path(path))?;
         }
     }
     Ok(HEXLOWER.encode(hash.finish().as_ref()))

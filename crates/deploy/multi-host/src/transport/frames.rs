@@ -10,14 +10,14 @@ use problem::Error;
 use serde::{Serialize, de::DeserializeOwned};
 use sys::json;
 
-use crate::messages::Opening;
+use crate::messages::SessionOptions;
 
 /// The start of the hello line, which precedes a session's first frame. The login shell may print
 /// other lines before it.
-pub const GREETING: &str = "sidecar session ";
+pub const HELLO_PREFIX: &str = "sidecar session ";
 /// The protocol version, which ends the hello line. It changes when the messages of two versions
 /// become incompatible.
-pub const PROTOCOL: &str = "1";
+pub const PROTOCOL_VERSION: &str = "1";
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 const FRAME_BYTES_MAX: usize = 64 << 20;
 const CHUNK_BYTES: usize = 64 << 10;
@@ -32,11 +32,11 @@ pub enum Frame {
 }
 
 impl Frame {
-    pub fn of(message: &impl Serialize) -> Self {
+    pub fn from_message(message: &impl Serialize) -> Self {
         Self::Message(json::encode_text(message))
     }
 
-    pub fn of_error(error: &Error) -> Self {
+    pub fn from_error(error: &Error) -> Self {
         Self::Error(json::encode_text(error))
     }
 
@@ -70,13 +70,13 @@ impl Frame {
             b'F' => text(content).map(Self::Error),
             b'C' => Ok(Self::Chunk(content)),
             b'H' => Ok(Self::Heartbeat),
-            _ => Err(unexpected()),
+            _ => Err(protocol_error()),
         }
     }
 
     pub fn message<T: DeserializeOwned>(self) -> Result<T, Error> {
         match self {
-            Self::Message(text) => json::decode(&text).map_err(|_| unexpected().into()),
+            Self::Message(text) => json::decode(&text).map_err(|_| protocol_error().into()),
             other => Err(other.error()),
         }
     }
@@ -94,7 +94,7 @@ impl Frame {
         {
             return error;
         }
-        unexpected().into()
+        protocol_error().into()
     }
 }
 
@@ -120,7 +120,7 @@ pub fn stream(
     }
 }
 
-impl Opening {
+impl SessionOptions {
     pub fn encode(&self) -> String {
         BASE64URL_NOPAD.encode(json::encode_text(self).as_bytes())
     }
@@ -128,13 +128,13 @@ impl Opening {
     pub fn decode(word: &str) -> Result<Self, Error> {
         let bytes = BASE64URL_NOPAD
             .decode(word.as_bytes())
-            .map_err(|_| unexpected())?;
+            .map_err(|_| protocol_error())?;
         Frame::Message(String::from_utf8_lossy(&bytes).into_owned()).message()
     }
 }
 
 /// The error for a malformed message. It does not quote the message, which may be a join line.
-fn unexpected() -> io::Error {
+fn protocol_error() -> io::Error {
     io::Error::new(
         ErrorKind::InvalidData,
         "unexpected message; install the same version of sidecar on your machine and on all hosts",
@@ -150,10 +150,10 @@ mod tests {
     proptest! {
         #[test]
         fn opening_is_one_plain_word_for_any_shell(docker: Vec<String>) {
-            let word = Opening { docker: docker.clone(), ..Opening::default() }.encode();
-            prop_assert_eq!(&problem::shell_word(&word), &word);
+            let word = SessionOptions { docker: docker.clone(), ..SessionOptions::default() }.encode();
+            prop_assert_eq!(&problem::shell_quote(&word), &word);
             prop_assert!(!word.starts_with('-'));
-            prop_assert_eq!(Opening::decode(&word).unwrap().docker, docker);
+            prop_assert_eq!(SessionOptions::decode(&word).unwrap().docker, docker);
         }
 
         #[test]

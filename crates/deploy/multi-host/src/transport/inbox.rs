@@ -12,7 +12,7 @@ use std::{
     thread,
 };
 
-use compose::files::at;
+use compose::files::with_path;
 use problem::Error;
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
@@ -24,7 +24,7 @@ use super::frames::Frame;
 
 /// Input timeout. A laptop that goes to sleep does not close its connection, and must not keep
 /// other runs waiting.
-const SILENCE_MAX: Timespec = Timespec {
+const INPUT_TIMEOUT: Timespec = Timespec {
     tv_sec: 60,
     tv_nsec: 0,
 };
@@ -55,7 +55,7 @@ impl State {
 }
 
 impl Inbox {
-    pub fn of_stdin() -> Self {
+    pub fn from_stdin() -> Self {
         let (sender, frames) = sync_channel(QUEUE_FRAMES);
         let state = Arc::<Mutex<State>>::default();
         let shared = Arc::clone(&state);
@@ -84,7 +84,7 @@ impl Inbox {
             if chunk.is_empty() {
                 return Ok(());
             }
-            sink.write_all(&chunk).map_err(at(path))?;
+            sink.write_all(&chunk).map_err(with_path(path))?;
         }
     }
 
@@ -160,7 +160,7 @@ impl Read for TimedInput {
         let input = rustix::stdio::stdin();
         if poll(
             &mut [PollFd::new(&input, PollFlags::IN)],
-            Some(&SILENCE_MAX),
+            Some(&INPUT_TIMEOUT),
         )? == 0
         {
             return Err(ErrorKind::TimedOut.into());

@@ -3,7 +3,7 @@
 //! OpenSSH exits with 255 for all its errors, so only its messages, which are never translated, tell them apart. `--skip` leaves a
 //! host on its old version, and is suggested only for a host that may be down.
 
-use problem::{Problem, shell_word};
+use problem::{Problem, shell_quote};
 
 const UNREACHABLE: [&str; 4] = [
     "timed out",
@@ -31,7 +31,7 @@ pub(crate) fn explain(destination: &str, code: Option<i32>, stderr: &str) -> Pro
 }
 
 fn with_fix(problem: Problem, destination: &str, stderr: &str) -> Problem {
-    let word = shell_word(destination);
+    let word = shell_quote(destination);
     let login = format!("ssh {word}");
     let is_unresolved = stderr.contains("Could not resolve hostname");
     if has_port(destination) && (is_unresolved || stderr.contains("invalid characters")) {
@@ -47,7 +47,7 @@ fn with_fix(problem: Problem, destination: &str, stderr: &str) -> Problem {
                  intercepting the connection",
             )
             .fix("only if you expected the change, remove the old key and accept the new one")
-            .run(format!("ssh-keygen -R {} && {login}", shell_word(name)))
+            .run(format!("ssh-keygen -R {} && {login}", shell_quote(name)))
     } else if stderr.contains("Host key verification failed") {
         problem
             .fix("log in once to check the host's fingerprint and add it to ~/.ssh/known_hosts")

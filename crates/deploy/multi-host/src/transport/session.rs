@@ -6,17 +6,17 @@ use problem::{Error, Problem};
 use serde::de::DeserializeOwned;
 
 use super::frames::Frame;
-use crate::messages::{Request, Revision};
+use crate::messages::{ProtocolRevision, Request};
 
 /// Sends frames to and receives frames from one host. Tests implement it with fake hosts.
 pub trait Connection: Debug + Send {
     fn write(&self, frame: &Frame) -> io::Result<()>;
     fn read(&mut self) -> io::Result<Frame>;
-    fn input(&self) -> Arc<dyn Input>;
+    fn input(&self) -> Arc<dyn InputCloser>;
 }
 
 /// The host's input stream, which any thread can close.
-pub trait Input: Debug + Send + Sync {
+pub trait InputCloser: Debug + Send + Sync {
     fn close(&self);
 }
 
@@ -25,7 +25,7 @@ pub struct Session {
     /// The host, as `sidecar.yaml` names it.
     pub destination: String,
     /// The host's protocol revision, known after its first response.
-    pub(crate) revision: Revision,
+    pub(crate) revision: ProtocolRevision,
     /// Whether the login shell printed to stdout, for example a banner in `.bashrc`.
     pub(crate) has_banner: bool,
     pub(crate) connection: Box<dyn Connection>,
@@ -34,7 +34,7 @@ pub struct Session {
 impl Session {
     /// Sends a request. A broken connection is reported when the response is read.
     pub fn request(&self, request: &Request) {
-        let _ = self.connection.write(&Frame::of(request));
+        let _ = self.connection.write(&Frame::from_message(request));
     }
 
     pub fn send(&mut self, frame: &Frame) -> Result<(), Error> {
@@ -44,17 +44,21 @@ impl Session {
             .or_else(|_| self.chunk().map(drop))
     }
 
-    pub fn answer<T: DeserializeOwned>(&mut self) -> Result<T, Error> {
-        self.frame()?.message().map_err(|error| self.own(error))
+    pub fn read_response<T: DeserializeOwned>(&mut self) -> Result<T, Error> {
+        self.frame()?
+            .message()
+            .map_err(|error| self.label_error(error))
     }
 
-    pub fn ask<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T, Error> {
+    pub fn call<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T, Error> {
         self.request(request);
-        self.answer()
+        self.read_response()
     }
 
     pub fn chunk(&mut self) -> Result<Vec<u8>, Error> {
-        self.frame()?.chunk().map_err(|error| self.own(error))
+        self.frame()?
+            .chunk()
+            .map_err(|error| self.label_error(error))
     }
 
     fn frame(&mut self) -> Result<Frame, Error> {
@@ -66,7 +70,7 @@ impl Session {
         })
     }
 
-    fn own(&self, mut error: Error) -> Error {
+    fn label_error(&self, mut error: Error) -> Error {
         error.problem.part.clone_from(&self.destination);
         error
     }

@@ -19,13 +19,13 @@ use rustix::{
 use sys::lock;
 
 use super::{
-    frames::{Frame, GREETING, HEARTBEAT_INTERVAL, PROTOCOL},
+    frames::{Frame, HEARTBEAT_INTERVAL, HELLO_PREFIX, PROTOCOL_VERSION},
     lines::{LINE_BYTES_MAX, next_line},
     login_error,
-    session::{Connection, Input, Session},
+    session::{Connection, InputCloser, Session},
     ssh_config::SshConfig,
 };
-use crate::messages::{Opening, Revision};
+use crate::messages::{ProtocolRevision, SessionOptions};
 
 const SHELL: &str = "/bin/sh";
 
@@ -35,7 +35,7 @@ const LOGIN_LINES_MAX: usize = 1000;
 /// pipe open.
 const LAST_LINES_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of parallel logins. A jump host starts dropping connections at ten.
-const LOGINS_MAX: usize = 8;
+const PARALLEL_LOGINS_MAX: usize = 8;
 
 /// Prints a line of output from a host.
 pub type Printer = fn(host: &str, line: &str);
@@ -54,11 +54,11 @@ struct Ssh {
 }
 
 /// The command that opens a session.
-pub fn command(destination: &str, flags: &[&str], opening: &Opening) -> Command {
+pub fn command(destination: &str, flags: &[&str], opening: &SessionOptions) -> Command {
     configured_command(&SshConfig::read(destination), flags, opening)
 }
 
-fn configured_command(config: &SshConfig<'_>, flags: &[&str], opening: &Opening) -> Command {
+fn configured_command(config: &SshConfig<'_>, flags: &[&str], opening: &SessionOptions) -> Command {
     let mut ssh = Command::new("ssh");
     ssh.args(config.overrides()).args(flags);
     ssh.args([
@@ -71,12 +71,12 @@ fn configured_command(config: &SshConfig<'_>, flags: &[&str], opening: &Opening)
     ssh
 }
 
-/// Runs a session that [marks its output](Opening::marks_output), and drops what the login shell prints before that. Returns the
+/// Runs a session that [marks its output](SessionOptions::marks_output), and drops what the login shell prints before that. Returns the
 /// exit code of the remote command.
 pub fn run_without_banner(mut ssh: Command) -> io::Result<i32> {
     let mut ssh = ssh.stdout(Stdio::piped()).spawn()?;
     let mut output = BufReader::new(ssh.stdout.take().expect("it is piped"));
-    let copied = read_greeting(&mut output).map(|_| io::copy(&mut output, &mut PatientStdout));
+    let copied = read_hello(&mut output).map(|_| io::copy(&mut output, &mut BlockingStdout));
     drop(output);
     let code = ssh.wait()?.code().unwrap_or(255);
     match copied {
@@ -90,9 +90,9 @@ pub fn run_without_banner(mut ssh: Command) -> io::Result<i32> {
 
 /// Unbuffered stdout that blocks until it is writable. With `2>&1`, ssh has made the descriptor
 /// non-blocking.
-struct PatientStdout;
+struct BlockingStdout;
 
-impl Write for PatientStdout {
+impl Write for BlockingStdout {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let output = rustix::stdio::stdout();
         loop {
@@ -108,12 +108,12 @@ impl Write for PatientStdout {
     }
 }
 
-struct Greeting {
+struct Hello {
     protocol: String,
     has_banner: bool,
 }
 
-fn read_greeting(output: &mut dyn BufRead) -> Option<Greeting> {
+fn read_hello(output: &mut dyn BufRead) -> Option<Hello> {
     let mut has_banner = false;
     for number in 0..LOGIN_LINES_MAX {
         let mut line = Vec::new();
@@ -122,8 +122,8 @@ fn read_greeting(output: &mut dyn BufRead) -> Option<Greeting> {
             .read_until(b'\n', &mut line)
             .ok()
             .filter(|length| *length > 0)?;
-        if let Some(protocol) = String::from_utf8_lossy(&line).strip_prefix(GREETING) {
-            return Some(Greeting {
+        if let Some(protocol) = String::from_utf8_lossy(&line).strip_prefix(HELLO_PREFIX) {
+            return Some(Hello {
                 protocol: protocol.trim_end().to_owned(),
                 has_banner,
             });
@@ -138,11 +138,11 @@ fn read_greeting(output: &mut dyn BufRead) -> Option<Greeting> {
 /// then retried one by one.
 pub fn open_all(
     destinations: &[&str],
-    opening: &Opening,
+    opening: &SessionOptions,
     print: Printer,
 ) -> Vec<Result<Session, Error>> {
     let mut sessions = Vec::new();
-    for batch in destinations.chunks(LOGINS_MAX) {
+    for batch in destinations.chunks(PARALLEL_LOGINS_MAX) {
         let started: Vec<_> = batch
             .iter()
             .map(|destination| {
@@ -151,12 +151,12 @@ pub fn open_all(
                 Ssh::start(destination, ignoring_ctrl_c(ssh, &config), print)
             })
             .collect();
-        sessions.extend(started.into_iter().map(|session| session?.greeted()));
+        sessions.extend(started.into_iter().map(|session| session?.await_hello()));
     }
     for (session, destination) in sessions.iter_mut().zip(destinations) {
         if session.is_err() && io::stdin().is_terminal() {
             *session = Ssh::start(destination, command(destination, &["-T"], opening), print)
-                .and_then(Ssh::greeted);
+                .and_then(Ssh::await_hello);
         }
     }
     sessions
@@ -225,10 +225,10 @@ impl Ssh {
         })
     }
 
-    fn greeted(mut self) -> Result<Session, Error> {
-        match read_greeting(&mut self.output) {
+    fn await_hello(mut self) -> Result<Session, Error> {
+        match read_hello(&mut self.output) {
             None => Err(self.failed_login().into()),
-            Some(Greeting { protocol, .. }) if protocol != PROTOCOL => {
+            Some(Hello { protocol, .. }) if protocol != PROTOCOL_VERSION => {
                 let problem = Problem::failed(
                     &self.destination,
                     format!(
@@ -237,17 +237,17 @@ impl Ssh {
                     ),
                 )
                 .because(format!(
-                    "expected protocol version {PROTOCOL}, got {protocol}"
+                    "expected protocol version {PROTOCOL_VERSION}, got {protocol}"
                 ));
                 Err(problem
                     .fix("install the same version on your machine and on all hosts")
                     .into())
             }
-            Some(Greeting { has_banner, .. }) => {
+            Some(Hello { has_banner, .. }) => {
                 *lock(&self.login_lines) = None;
                 Ok(Session {
                     destination: self.destination.clone(),
-                    revision: Revision::default(),
+                    revision: ProtocolRevision::default(),
                     has_banner,
                     connection: Box::new(self),
                 })
@@ -289,12 +289,12 @@ impl Connection for Ssh {
         Frame::read(&mut self.output)
     }
 
-    fn input(&self) -> Arc<dyn Input> {
+    fn input(&self) -> Arc<dyn InputCloser> {
         self.input.clone()
     }
 }
 
-impl Input for Mutex<Option<ChildStdin>> {
+impl InputCloser for Mutex<Option<ChildStdin>> {
     fn close(&self) {
         *lock(self) = None;
     }

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use sys::programs::program_output::run_blocking;
+use sys::subprocess::program_output::run_blocking;
 
 /// Connect timeout and keepalive interval, in seconds. Without them, a dead host takes minutes to
 /// notice.

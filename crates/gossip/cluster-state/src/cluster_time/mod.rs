@@ -29,7 +29,7 @@ use std::{
 };
 
 use catalog::{Now, Timestamp};
-use sys::text::counted;
+use sys::text::pluralize;
 
 /// Clocks with a smaller offset are not corrected. This is half of how far a timestamp may lie in
 /// the future, so that two hosts with opposite offsets still accept each other's records.
@@ -67,7 +67,7 @@ pub struct ClockReading {
     pub exact: ClockOffset,
     /// Whether the cluster's time, as seen here, has gone back since the last reading. Also set for
     /// the first reading.
-    pub back: bool,
+    pub went_back: bool,
     /// How far `now` has jumped relative to the monotonic clock since the last reported jump.
     /// `None` if less than [`TOLERANCE`].
     pub moved: Option<ClockOffset>,
@@ -110,7 +110,7 @@ pub struct ClusterClock {
     /// The corrected time at the zero point of the monotonic clock, as of the last reported jump.
     reference: Option<Nanos>,
     /// The exact cluster time at the zero point of the monotonic clock, as of the last reading.
-    judged: Option<Nanos>,
+    last_exact: Option<Nanos>,
     samples_ignored_until: Duration,
 }
 
@@ -138,7 +138,7 @@ impl MonotonicClock {
 impl ClusterClock {
     /// Sets the total time that the machine has been suspended since the start: the monotonic clock
     /// does not include it.
-    pub fn suspended(&mut self, total: Duration) {
+    pub fn set_suspended_total(&mut self, total: Duration) {
         self.steady.suspended = self.steady.suspended.max(total);
     }
 
@@ -178,7 +178,7 @@ impl ClusterClock {
     }
 
     /// Whether the known clocks differ so much that each single one may be decisive.
-    pub fn disputed(&self) -> bool {
+    pub fn is_disputed(&self) -> bool {
         let clocks = || self.peers.values().map(|sample| sample.zero);
         let spread = clocks().max().zip(clocks().min());
         self.correction != 0 || spread.is_some_and(|(max, min)| max - min >= TOLERANCE_NANOS)
@@ -211,7 +211,7 @@ impl ClusterClock {
             self.samples_ignored_until = at + SAMPLES_IGNORED_AFTER_PAUSE;
         }
         let zero = own.wall.as_unix_nanos() - nanos(at);
-        self.correct(zero, at, agents);
+        self.update_correction(zero, at, agents);
 
         let cluster = zero.saturating_add(self.correction);
         let reference = *self.reference.get_or_insert(cluster);
@@ -221,24 +221,24 @@ impl ClusterClock {
             self.reference = Some(cluster);
         }
         let exact = self.median.unwrap_or(cluster);
-        let judged = self.judged.unwrap_or(exact);
+        let judged = self.last_exact.unwrap_or(exact);
         // Records loaded before the first reading have not been validated yet.
-        let back = self.judged.is_none() || exact.saturating_add(JITTER) < judged;
+        let back = self.last_exact.is_none() || exact.saturating_add(JITTER) < judged;
         // Jitter neither invalidates an accepted record nor accumulates.
-        self.judged = Some(if back { exact } else { exact.max(judged) });
+        self.last_exact = Some(if back { exact } else { exact.max(judged) });
         let wall = Timestamp::from_unix_nanos(cluster.saturating_add(nanos(at)));
         let monotonic = own.monotonic;
         ClockReading {
             now: Now { wall, monotonic },
             exact: ClockOffset(exact - cluster),
-            back,
+            went_back: back,
             moved,
             paused,
         }
     }
 
     /// Updates the correction from the known clocks. `own` is this host's clock.
-    fn correct(&mut self, own: Nanos, at: Duration, agents: usize) {
+    fn update_correction(&mut self, own: Nanos, at: Duration, agents: usize) {
         if self.peers.is_empty() {
             // Without peers, the last agreed time continues, unless this host's clock has been set.
             self.disputed_since = None;
@@ -287,7 +287,7 @@ fn seconds(nanos: Nanos) -> i64 {
 }
 
 /// Formats seconds in a suitable unit.
-pub fn humanize(seconds: u64) -> String {
+pub fn humanize_seconds(seconds: u64) -> String {
     const UNITS: [(u64, &str); 4] = [
         (365 * 86_400, "years"),
         (86_400, "days"),
@@ -296,7 +296,7 @@ pub fn humanize(seconds: u64) -> String {
     ];
     let fits = UNITS.iter().find(|(unit, _)| seconds >= 2 * unit);
     fits.map_or_else(
-        || counted(seconds, "second"),
+        || pluralize(seconds, "second"),
         |(unit, word)| format!("{}.{} {word}", seconds / unit, seconds % unit * 10 / unit),
     )
 }

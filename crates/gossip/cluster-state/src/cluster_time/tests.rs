@@ -167,7 +167,7 @@ fn suspend_is_a_pause_and_not_a_clock_step() {
     assert_eq!(host.read().paused, None);
     // The monotonic clock stopped, the wall clock did not.
     let slept = Duration::from_secs(4 * 3600);
-    host.clock.suspended(slept);
+    host.clock.set_suspended_total(slept);
     let now = Now {
         wall: wall(slept + Duration::from_secs(61), 0),
         monotonic: own(host.base, 61, 0).monotonic,
@@ -216,7 +216,7 @@ fn durations_are_formatted_in_a_suitable_unit() {
         (300_000, "3.4 days"),
         (730 * 86_400, "2.0 years"),
     ] {
-        assert_eq!(humanize(seconds), expected);
+        assert_eq!(humanize_seconds(seconds), expected);
     }
 }
 

@@ -34,7 +34,7 @@ pub(super) fn successor<'a>(home: &Home, records: &[&'a Service]) -> Option<&'a 
 
 #[cfg(test)]
 mod tests {
-    use catalog::{HomeReason, Homes, Occasion, Status, Timestamp, Traits};
+    use catalog::{DecisionContext, HomeReason, Homes, Status, Tags, Timestamp};
 
     use super::*;
 
@@ -43,7 +43,7 @@ mod tests {
     }
 
     fn record(host: &str, status: Status, minute: u64) -> Service {
-        let mut traits = Traits::default();
+        let mut traits = Tags::default();
         traits.set_data();
         Service {
             id: host.into(),
@@ -64,7 +64,7 @@ mod tests {
     #[test]
     fn only_a_sole_instance_from_after_the_last_use_of_the_home_succeeds_it() {
         let mut homes = Homes::default();
-        let occasion = Occasion {
+        let occasion = DecisionContext {
             by: "old",
             reason: HomeReason::FirstStart,
             now: at(5),

@@ -8,7 +8,7 @@
 //! | sending | all have responded or timed out, and no decision is pending, or the table cannot hold it | finished |
 //! | storing | the write has finished | fetching, from all members |
 //!
-//! Several exchanges may use one [`Table`] at a time, since merges commute.
+//! Several exchanges may use one [`HomesTable`] at a time, since merges commute.
 
 use std::{mem, sync::Arc};
 
@@ -16,16 +16,16 @@ use catalog::{HomeError, Homes};
 use memberlist::Member;
 
 use super::{
-    observation::Observation,
-    table::{Decision, PeerAnswer, PeerQuestion, Table},
+    observation::HomesContext,
+    table::{HomeDecision, HomesQuery, HomesResponse, HomesTable},
 };
 
-/// The I/O that an [`Exchange`] needs its driver to perform next.
+/// The I/O that an [`TableExchange`] needs its driver to perform next.
 #[derive(Debug)]
 pub enum Action {
-    /// Query these members, and pass all results to [`Exchange::handle_answers`].
-    Ask(Vec<Member>, PeerQuestion),
-    /// Write the table to the disk, and call [`Exchange::handle_stored`].
+    /// Query these members, and pass all results to [`TableExchange::handle_responses`].
+    Ask(Vec<Member>, HomesQuery),
+    /// Write the table to the disk, and call [`TableExchange::handle_stored`].
     Store,
     /// The exchange is over. Lists the agents that may lack part of the table; this agent comes
     /// first if it failed to store the table.
@@ -43,18 +43,22 @@ enum Stage {
 
 /// One exchange of homes tables with a set of members.
 #[derive(Debug)]
-pub struct Exchange {
+pub struct TableExchange {
     stage: Stage,
     /// The operator's decision, until it has been recorded in the table.
-    decision: Option<Decision>,
+    decision: Option<HomeDecision>,
     unanswered: Vec<String>,
     has_failed_to_store: bool,
 }
 
-impl Exchange {
-    pub(super) fn with(members: Vec<Member>, table: &Table, seen: &Observation) -> Self {
+impl TableExchange {
+    pub(super) fn with_members(
+        members: Vec<Member>,
+        table: &HomesTable,
+        seen: &HomesContext,
+    ) -> Self {
         Self {
-            stage: Stage::Fetching(members, table.offered(seen)),
+            stage: Stage::Fetching(members, table.table_to_share(seen)),
             decision: None,
             unanswered: Vec::new(),
             has_failed_to_store: false,
@@ -62,10 +66,10 @@ impl Exchange {
     }
 
     /// Starts an exchange with all members, during which this host records `decision`.
-    pub fn deciding(decision: Decision, table: &Table, seen: &Observation) -> Self {
+    pub fn with_decision(decision: HomeDecision, table: &HomesTable, seen: &HomesContext) -> Self {
         Self {
             decision: Some(decision),
-            ..Self::with(seen.partners(), table, seen)
+            ..Self::with_members(seen.sync_peers(), table, seen)
         }
     }
 
@@ -75,7 +79,7 @@ impl Exchange {
             let homes_digest = own.digest();
             Action::Ask(
                 members.to_vec(),
-                PeerQuestion {
+                HomesQuery {
                     homes_digest,
                     homes,
                 },
@@ -90,11 +94,11 @@ impl Exchange {
     }
 
     /// Handles the results of an [`Action::Ask`]; `None` means that a member did not respond.
-    pub fn handle_answers(
+    pub fn handle_responses(
         &mut self,
-        results: Vec<(Member, Option<PeerAnswer>)>,
-        table: &mut Table,
-        seen: &Observation,
+        results: Vec<(Member, Option<HomesResponse>)>,
+        table: &mut HomesTable,
+        seen: &HomesContext,
     ) {
         let mut answers = Vec::new();
         for (member, answer) in results {
@@ -108,7 +112,7 @@ impl Exchange {
                 for (_, theirs) in &answers {
                     table.receive(theirs.as_ref().unwrap_or(offered), seen);
                 }
-                let merged = table.offered(seen);
+                let merged = table.table_to_share(seen);
                 answers.retain(|(_, theirs)| *theirs.as_ref().unwrap_or(offered) != *merged);
                 let behind = answers.into_iter().map(|(member, _)| member);
                 Stage::Sending(behind.collect(), merged)
@@ -119,12 +123,12 @@ impl Exchange {
     }
 
     /// Handles the result of an [`Action::Store`].
-    pub fn handle_stored(&mut self, is_stored: bool, table: &Table, seen: &Observation) {
+    pub fn handle_stored(&mut self, is_stored: bool, table: &HomesTable, seen: &HomesContext) {
         self.has_failed_to_store = !is_stored;
-        self.stage = Stage::Fetching(seen.partners(), table.offered(seen));
+        self.stage = Stage::Fetching(seen.sync_peers(), table.table_to_share(seen));
     }
 
-    fn decide_or_finish(&mut self, table: &mut Table, seen: &Observation) -> Stage {
+    fn decide_or_finish(&mut self, table: &mut HomesTable, seen: &HomesContext) -> Stage {
         let mut unconfirmed = mem::take(&mut self.unanswered);
         if let Some(decision) = self.decision.take() {
             return match table.record(&decision, seen) {

@@ -4,15 +4,15 @@ use std::{net::IpAddr, ops::Range};
 
 use catalog::{Homes, Timestamp};
 use serde::{Deserialize, Serialize};
-use sys::files::state_file::{Kind, StateDirectory, StateFile};
+use sys::files::state_file::{RetentionPolicy, StateDirectory, StateFile};
 
 pub(crate) const FILE: StateFile = StateFile {
     name: "homes.json",
     version: 1,
     // Fits a full table with names of maximum length.
     bytes_max: 8 << 20,
-    kind: Kind::Plain,
-    loss: "the agent must learn from other agents which hosts have the data of stateful services",
+    kind: RetentionPolicy::Plain,
+    loss_effect: "the agent must learn from other agents which hosts have the data of stateful services",
 };
 
 /// Contents of `homes.json`.
@@ -22,12 +22,12 @@ pub struct StoredHomes {
     pub homes: Homes,
     /// The host and cluster for which the table is valid.
     #[serde(flatten)]
-    pub origin: Origin,
+    pub origin: TableOwner,
 }
 
 /// The host and cluster for which a table is valid.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Origin {
+pub struct TableOwner {
     /// The name that this host has in the table.
     pub(crate) host: String,
     pub(crate) address: Option<IpAddr>,
@@ -60,9 +60,9 @@ pub fn load(directory: &StateDirectory, name: &str, address: IpAddr) -> StoredHo
         .load_json(FILE)
         .filter(is_own)
         .unwrap_or_else(|| StoredHomes {
-            origin: Origin {
+            origin: TableOwner {
                 host: name.to_owned(),
-                ..Origin::default()
+                ..TableOwner::default()
             },
             ..StoredHomes::default()
         });
@@ -71,14 +71,14 @@ pub fn load(directory: &StateDirectory, name: &str, address: IpAddr) -> StoredHo
         .origin
         .address
         .filter(|former| is_home && *former != address);
-    let ends = stored.origin.stopped.zip(last_event(directory));
+    let ends = stored.origin.stopped.zip(history_modified_at(directory));
     stored.origin.downgrade = ends.map(|(stopped, last_event)| stopped..last_event);
     stored
 }
 
 /// Returns when the history file was last written. Every version that supports Compose writes it
 /// soon after an instance starts on any host.
-fn last_event(directory: &StateDirectory) -> Option<Timestamp> {
+fn history_modified_at(directory: &StateDirectory) -> Option<Timestamp> {
     let history = directory.path()?.join("history.jsonl").metadata().ok()?;
     Some(history.modified().ok()?.into())
 }

@@ -2,7 +2,7 @@
 //!
 //! A home that starts at a new address has either moved or is a copy. The only way to tell is
 //! whether an agent with the same name responds at the former address. The original may be booting
-//! too, so the host keeps asking for [`PROBATION`]. Its file keeps the former address during that
+//! too, so the host keeps asking for [`COPY_CHECK_PERIOD`]. Its file keeps the former address during that
 //! time, so a copy that cloud-init renames does not inherit any home either.
 //!
 //! A copy joins no cluster, because it would take over the name as soon as the original restarts.
@@ -16,31 +16,31 @@ use std::{
 
 use memberlist::Handle;
 use problem::{Problem, Reporter};
-use routes::DATA_PART;
+use routes::DATA_COMPONENT;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
 };
 
-use crate::peer_query::{self, Topic};
+use crate::peer_query::{self, QueryTopic};
 
 /// How long to look for the original machine. An original that returns later is more likely to be
 /// the outdated one, as after a restore.
-const PROBATION: Duration = Duration::from_secs(600);
+const COPY_CHECK_PERIOD: Duration = Duration::from_secs(600);
 const ASK_INTERVAL: Duration = Duration::from_secs(2);
 const NOTICE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a member keeps reporting a copy after the copy's last notice.
-const NOTICE_SHOWN: Duration = Duration::from_secs(60);
+const NOTICE_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of members to notify. Even if all of them time out, one round must fit into
-/// [`NOTICE_SHOWN`].
+/// [`NOTICE_TTL`].
 const NOTIFIED_MAX: usize = 20;
 
 /// A query in which a host introduces itself. The response says whether the receiver has the same
 /// name.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Namesake {
-    /// The sender's name. Must come first: the first JSON key selects the [`Topic`].
+pub struct MachineCopyQuery {
+    /// The sender's name. Must come first: the first JSON key selects the [`QueryTopic`].
     #[serde(rename = "namesake")]
     pub name: String,
     /// The sender's advertised address.
@@ -49,16 +49,16 @@ pub struct Namesake {
     pub is_copy: bool,
 }
 
-impl peer_query::Question for Namesake {
-    const TOPIC: Topic = Topic::Namesake;
+impl peer_query::PeerQuery for MachineCopyQuery {
+    const TOPIC: QueryTopic = QueryTopic::Namesake;
     const TIMEOUT: Duration = Duration::from_secs(2);
-    type Answer = bool;
+    type Response = bool;
 }
 
-impl Namesake {
+impl MachineCopyQuery {
     /// Returns whether this host is the original of `other`. If `other` is a copy, it is sent to
     /// `copies_tx` for [`report`].
-    pub fn answer(&self, other: Self, copies_tx: &watch::Sender<Option<Self>>) -> bool {
+    pub fn respond(&self, other: Self, copies_tx: &watch::Sender<Option<Self>>) -> bool {
         // On a host with several addresses, the former address still leads to the host itself.
         let is_original = !self.is_copy && other.name == self.name && other.address != self.address;
         if other.is_copy && !self.is_copy {
@@ -70,19 +70,19 @@ impl Namesake {
     /// Whether another agent with this name responds at `address`.
     pub async fn has_original_at(&self, gossip: &Handle, address: SocketAddr) -> bool {
         matches!(
-            peer_query::ask_at(gossip, &self.name, address, self).await,
+            peer_query::query_address(gossip, &self.name, address, self).await,
             Ok(true)
         )
     }
 
-    /// Retries [`Self::has_original_at`] until it succeeds or [`PROBATION`] has passed.
-    pub async fn awaits_original_at(&self, gossip: &Handle, address: SocketAddr) -> bool {
+    /// Retries [`Self::has_original_at`] until it succeeds or [`COPY_CHECK_PERIOD`] has passed.
+    pub async fn wait_for_original_at(&self, gossip: &Handle, address: SocketAddr) -> bool {
         let found = async {
             while !self.has_original_at(gossip, address).await {
                 sleep(ASK_INTERVAL).await;
             }
         };
-        timeout(PROBATION, found).await.is_ok()
+        timeout(COPY_CHECK_PERIOD, found).await.is_ok()
     }
 
     /// Reports that this machine is a copy, both locally and to `members`. Never returns.
@@ -99,7 +99,7 @@ impl Namesake {
 
     fn problem(&self) -> Problem {
         let Self { name, address, .. } = self;
-        Problem::failed(DATA_PART, format!("the machine at {address} is a copy of {name}"))
+        Problem::failed(DATA_COMPONENT, format!("the machine at {address} is a copy of {name}"))
             .because("it started while the original machine was running, so its data \
                       may be outdated; it is kept out of the cluster")
             .fix(format!(
@@ -110,11 +110,11 @@ impl Namesake {
 }
 
 /// Reports the most recent machine copy as a problem, for as long as it keeps sending notices.
-pub async fn report(mut copies_rx: watch::Receiver<Option<Namesake>>) {
+pub async fn report(mut copies_rx: watch::Receiver<Option<MachineCopyQuery>>) {
     let mut reporter = Reporter::default();
     loop {
-        match timeout(NOTICE_SHOWN, copies_rx.changed()).await {
-            Ok(Ok(())) => reporter.set(copies_rx.borrow().as_ref().map(Namesake::problem)),
+        match timeout(NOTICE_TTL, copies_rx.changed()).await {
+            Ok(Ok(())) => reporter.set(copies_rx.borrow().as_ref().map(MachineCopyQuery::problem)),
             Ok(Err(_)) => return,
             Err(_) => reporter.set(None),
         }
@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn only_another_machine_with_the_name_is_the_original() {
-        let host = |name: &str, last: u8, is_copy| Namesake {
+        let host = |name: &str, last: u8, is_copy| MachineCopyQuery {
             name: name.to_owned(),
             address: [10, 0, 0, last].into(),
             is_copy,
@@ -139,7 +139,7 @@ mod tests {
             (host("db", 1, true), false),
         ] {
             assert_eq!(
-                answering.answer(host("db", 2, false), &watch::Sender::default()),
+                answering.respond(host("db", 2, false), &watch::Sender::default()),
                 expected,
                 "{answering:?}"
             );

@@ -6,27 +6,27 @@
 //! of a few members: soon after startup, a change or a new member, and then less and less often. A
 //! cluster without homes sends nothing after startup.
 //!
-//! [`Agreement`] schedules those rounds. An [`Exchange`] runs one round, or one operator's
-//! decision, on the host's [`Table`]. These three are pure; [`HomeKeeper`] performs their I/O.
+//! [`HomeSync`] schedules those rounds. An [`TableExchange`] runs one round, or one operator's
+//! decision, on the host's [`HomesTable`]. These three are pure; [`HomeManager`] performs their I/O.
 
-mod agreement;
 mod downgrade;
 mod exchange;
+mod home_sync;
 pub mod homes_file;
-mod keeper;
 pub mod machine_copy;
+mod manager;
 mod observation;
 mod problems;
 mod sync_schedule;
 mod table;
 
 pub use self::{
-    agreement::Agreement,
-    exchange::{Action, Exchange},
-    keeper::HomeKeeper,
-    observation::Observation,
+    exchange::{Action, TableExchange},
+    home_sync::HomeSync,
+    manager::HomeManager,
+    observation::HomesContext,
     problems::older_agents_problem,
-    table::{Decision, PeerAnswer, PeerQuestion, Table},
+    table::{HomeDecision, HomesQuery, HomesResponse, HomesTable},
 };
 
 #[cfg(test)]
@@ -35,11 +35,11 @@ mod tests {
 
     #[test]
     fn files_and_messages_of_released_versions_are_read_and_written() {
-        use sys::released::{assert_messages_survive, assert_state_survives, gossip};
+        use sys::release_fixtures::{assert_messages_survive, assert_state_survives, gossip};
         assert_state_survives(FILE, |directory| {
             FILE.encode(&homes_file::load(directory, "alpha", [10, 0, 0, 1].into()))
         });
-        assert_messages_survive::<PeerQuestion>(gossip("homes-question"));
-        assert_messages_survive::<PeerAnswer>(gossip("homes-answer"));
+        assert_messages_survive::<HomesQuery>(gossip("homes-question"));
+        assert_messages_survive::<HomesResponse>(gossip("homes-answer"));
     }
 }

@@ -10,7 +10,7 @@ use crate::member_meta::{self, Feature, Kind, MemberMeta};
 
 /// The host and cluster state passed with each input to the homes state machines.
 #[derive(Debug)]
-pub struct Observation {
+pub struct HomesContext {
     /// The catalog and the routes, which may still be based on an older homes table.
     pub view: Arc<View>,
     /// The members that are alive or suspect.
@@ -23,7 +23,7 @@ pub struct Observation {
     pub now: Now,
 }
 
-impl Observation {
+impl HomesContext {
     pub(super) fn hostname(&self) -> &str {
         &self.view.catalog.hostname
     }
@@ -33,8 +33,9 @@ impl Observation {
     }
 
     /// Returns the other members that support homes.
-    pub(super) fn partners(&self) -> Vec<Member> {
-        let is_partner = |member: &&Member| member.name != self.hostname() && keeps_homes(member);
+    pub(super) fn sync_peers(&self) -> Vec<Member> {
+        let is_partner =
+            |member: &&Member| member.name != self.hostname() && supports_homes(member);
         self.members.iter().filter(is_partner).cloned().collect()
     }
 
@@ -51,6 +52,6 @@ impl Observation {
     }
 }
 
-pub(super) fn keeps_homes(member: &Member) -> bool {
+pub(super) fn supports_homes(member: &Member) -> bool {
     MemberMeta::parse(&member.meta).supports(Feature::Homes)
 }

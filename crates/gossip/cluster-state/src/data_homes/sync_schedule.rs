@@ -11,16 +11,16 @@ use rand_pcg::Pcg64Mcg;
 use sys::backoff::Backoff;
 
 /// Backoff between sync rounds; reset on every change.
-const PAUSES: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
+const ROUND_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
 /// Maximum delay between rounds on a detached host, since no member can notify it of a change.
-const DETACHED_PAUSE_MAX: Duration = Duration::from_secs(5);
+const DETACHED_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// Number of peers per round: after startup or a change, and in routine rounds.
-const URGENT_PARTNERS: usize = 8;
-const ROUTINE_PARTNERS: usize = 2;
+const URGENT_ROUND_PEERS: usize = 8;
+const ROUTINE_ROUND_PEERS: usize = 2;
 
 /// Decides when the next sync round runs, and with which peers.
 #[derive(Debug)]
-pub(super) struct Rounds {
+pub(super) struct SyncSchedule {
     /// When the next round is due; `None` while there is nothing to sync.
     pub(super) due: Option<Instant>,
     pauses: Backoff,
@@ -31,27 +31,27 @@ pub(super) struct Rounds {
     new: BTreeSet<String>,
 }
 
-impl Rounds {
+impl SyncSchedule {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             due: Some(now),
-            pauses: PAUSES,
+            pauses: ROUND_BACKOFF,
             is_urgent: true,
             known: BTreeSet::new(),
             new: BTreeSet::new(),
         }
     }
 
-    pub(super) fn hurry(&mut self, now: Instant) {
+    pub(super) fn schedule_now(&mut self, now: Instant) {
         self.due = Some(now);
         self.pauses.reset();
         self.is_urgent = true;
     }
 
-    pub(super) fn pause(&mut self, is_detached: bool, now: Instant) {
+    pub(super) fn back_off(&mut self, is_detached: bool, now: Instant) {
         let pause = match is_detached {
-            true => self.pauses.next_pause_up_to(DETACHED_PAUSE_MAX),
-            false => self.pauses.next_pause(),
+            true => self.pauses.next_delay_up_to(DETACHED_INTERVAL_MAX),
+            false => self.pauses.next_delay(),
         };
         self.due = Some(now + pause);
     }
@@ -59,19 +59,28 @@ impl Rounds {
     /// Records the current members. A new member may be returning from a partition, so it triggers
     /// a round. In a large cluster only a few agents query it, but the returning host sees all
     /// members as new.
-    pub(super) fn meet(&mut self, partners: Vec<Member>, rng: &mut Pcg64Mcg, now: Instant) {
+    pub(super) fn update_members(
+        &mut self,
+        partners: Vec<Member>,
+        rng: &mut Pcg64Mcg,
+        now: Instant,
+    ) {
         let current = BTreeSet::from_iter(partners.into_iter().map(|member| member.name));
         let new = BTreeSet::from_iter(current.difference(&self.known).cloned());
-        if !new.is_empty() && rng.random_range(0..current.len()) < new.len() * URGENT_PARTNERS {
+        if !new.is_empty() && rng.random_range(0..current.len()) < new.len() * URGENT_ROUND_PEERS {
             self.new.extend(new);
-            self.hurry(now);
+            self.schedule_now(now);
         }
         self.new.retain(|name| current.contains(name));
         self.known = current;
     }
 
     /// Returns the peers for this round: new members first, then random ones.
-    pub(super) fn choose(&mut self, mut partners: Vec<Member>, rng: &mut Pcg64Mcg) -> Vec<Member> {
+    pub(super) fn choose_peers(
+        &mut self,
+        mut partners: Vec<Member>,
+        rng: &mut Pcg64Mcg,
+    ) -> Vec<Member> {
         let new = std::mem::take(&mut self.new);
         if self.known.is_empty() {
             self.known = partners.iter().map(|member| member.name.clone()).collect();
@@ -79,8 +88,8 @@ impl Rounds {
         partners.shuffle(rng);
         partners.sort_by_key(|member| !new.contains(&member.name));
         partners.truncate(match std::mem::take(&mut self.is_urgent) {
-            true => URGENT_PARTNERS,
-            false => ROUTINE_PARTNERS,
+            true => URGENT_ROUND_PEERS,
+            false => ROUTINE_ROUND_PEERS,
         });
         partners
     }

@@ -3,46 +3,46 @@
 
 use std::{mem, net::IpAddr, sync::Arc, time::Duration};
 
-use catalog::{HomeError, HomeReason, Homes, Occasion, Service};
+use catalog::{DecisionContext, HomeError, HomeReason, Homes, Service};
 use routes::View;
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
 use super::{
     downgrade,
-    homes_file::{Origin, StoredHomes},
-    observation::{Observation, keeps_homes},
+    homes_file::{StoredHomes, TableOwner},
+    observation::{HomesContext, supports_homes},
 };
-use crate::peer_query::{self, Topic};
+use crate::peer_query::{self, QueryTopic};
 
 /// Timeout for a peer's response. Shorter than a starting agent waits for homes, so that one
 /// unresponsive member does not hide the other members' responses.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Query that compares homes tables by digest. The first JSON key selects the [`Topic`].
+/// Query that compares homes tables by digest. The first JSON key selects the [`QueryTopic`].
 #[derive(Debug, Serialize, Deserialize)]
-pub struct PeerQuestion {
+pub struct HomesQuery {
     pub(super) homes_digest: u64,
     /// The sender's table, if the peer lacks part of it.
     pub homes: Option<Homes>,
 }
 
-impl peer_query::Question for PeerQuestion {
-    const TOPIC: Topic = Topic::Homes;
-    const TIMEOUT: Duration = ANSWER_TIMEOUT;
-    type Answer = PeerAnswer;
+impl peer_query::PeerQuery for HomesQuery {
+    const TOPIC: QueryTopic = QueryTopic::Homes;
+    const TIMEOUT: Duration = RESPONSE_TIMEOUT;
+    type Response = HomesResponse;
 }
 
-/// A peer's response to a [`PeerQuestion`].
+/// A peer's response to a [`HomesQuery`].
 #[derive(Debug, Serialize, Deserialize)]
-pub struct PeerAnswer {
+pub struct HomesResponse {
     /// The peer's table, if its digest differs from the one in the query.
     pub homes: Option<Homes>,
 }
 
 /// A decision on the home of a service.
 #[derive(Debug)]
-pub struct Decision {
+pub struct HomeDecision {
     /// The service's name, such as `shop/db`.
     pub service: String,
     /// The new home; `None` to forget the home.
@@ -55,17 +55,17 @@ pub struct Decision {
 
 /// The homes, with the host and the cluster for which they are valid.
 #[derive(Debug)]
-pub struct Table {
+pub struct HomesTable {
     homes: Arc<Homes>,
-    pub(super) origin: Origin,
+    pub(super) origin: TableOwner,
 }
 
-impl Table {
+impl HomesTable {
     /// Starts with the table of the previous agent.
     pub fn new(StoredHomes { homes, origin }: StoredHomes) -> Self {
         Self {
             homes: Arc::new(homes),
-            origin: Origin {
+            origin: TableOwner {
                 stopped: None,
                 ..origin
             },
@@ -80,8 +80,12 @@ impl Table {
 
     /// Returns the contents to write to the file on the host at `address`, or `None` if `stored` is
     /// up to date or there are no homes.
-    pub fn unstored(&self, stored: &StoredHomes, address: Option<IpAddr>) -> Option<StoredHomes> {
-        let origin = Origin {
+    pub fn pending_write(
+        &self,
+        stored: &StoredHomes,
+        address: Option<IpAddr>,
+    ) -> Option<StoredHomes> {
+        let origin = TableOwner {
             address: self.origin.former_address.or(address),
             ..self.origin.clone()
         };
@@ -94,18 +98,18 @@ impl Table {
     }
 
     /// Responds to another agent's query, after merging the table that it contains, if any.
-    pub fn handle_question(&mut self, question: &PeerQuestion, seen: &Observation) -> PeerAnswer {
+    pub fn handle_query(&mut self, question: &HomesQuery, seen: &HomesContext) -> HomesResponse {
         if let Some(theirs) = &question.homes {
             self.receive(theirs, seen);
         }
-        let own = self.offered(seen);
+        let own = self.table_to_share(seen);
         let homes = (own.digest() != question.homes_digest).then(|| Homes::clone(&own));
-        PeerAnswer { homes }
+        HomesResponse { homes }
     }
 
     /// Returns the table to share with peers. A host that comes from another cluster shares an
     /// empty one until it has received theirs.
-    pub(super) fn offered(&self, seen: &Observation) -> Arc<Homes> {
+    pub(super) fn table_to_share(&self, seen: &HomesContext) -> Arc<Homes> {
         if self.origin.cluster == seen.cluster() {
             self.homes.clone()
         } else {
@@ -114,7 +118,7 @@ impl Table {
     }
 
     /// Merges a peer's table, or adopts it if this host comes from another cluster.
-    pub(super) fn receive(&mut self, theirs: &Homes, seen: &Observation) {
+    pub(super) fn receive(&mut self, theirs: &Homes, seen: &HomesContext) {
         let (mut homes, cluster) = (Homes::clone(&self.homes), seen.cluster());
         if self.origin.cluster == cluster {
             homes.merge(theirs);
@@ -127,8 +131,8 @@ impl Table {
 
     pub(super) fn record(
         &mut self,
-        decision: &Decision,
-        seen: &Observation,
+        decision: &HomeDecision,
+        seen: &HomesContext,
     ) -> Result<(), HomeError> {
         if self.homes.is_empty() {
             self.origin.cluster = seen.cluster();
@@ -137,7 +141,7 @@ impl Table {
             Some(client) => format!("{client} through {}", seen.hostname()),
             None => seen.hostname().to_owned(),
         };
-        let occasion = Occasion {
+        let occasion = DecisionContext {
             by: &by,
             reason: decision.reason,
             now: seen.now.wall,
@@ -157,24 +161,24 @@ impl Table {
     }
 
     /// Makes the decisions that need no operator.
-    pub(super) fn decide_unattended(&mut self, seen: &Observation) {
+    pub(super) fn make_automatic_decisions(&mut self, seen: &HomesContext) {
         self.follow_rename(seen);
         for (service, host) in self.unrecorded_moves(seen) {
-            self.record_if_room(service, host, HomeReason::Move, seen);
+            self.record_unless_full(service, host, HomeReason::Move, seen);
         }
         self.record_first_homes(seen);
     }
 
     /// Records a decision unless the table is full, which is reported as a problem elsewhere. A
     /// service that is already in the table always fits.
-    fn record_if_room(
+    fn record_unless_full(
         &mut self,
         service: String,
         host: String,
         reason: HomeReason,
-        seen: &Observation,
+        seen: &HomesContext,
     ) {
-        let decision = Decision {
+        let decision = HomeDecision {
             service,
             host: Some(host),
             reason,
@@ -184,7 +188,7 @@ impl Table {
     }
 
     /// Moves this host's homes to its new name after a rename, since its volumes stay with it.
-    fn follow_rename(&mut self, seen: &Observation) {
+    fn follow_rename(&mut self, seen: &HomesContext) {
         let own = seen.hostname();
         let former = mem::replace(&mut self.origin.host, own.to_owned());
         let namesake = seen.member(&former);
@@ -193,12 +197,12 @@ impl Table {
         }
         let homes = self.homes.clone();
         for (service, _) in homes.hosts().filter(|(_, host)| *host == former) {
-            self.record_if_room(service.to_owned(), own.to_owned(), HomeReason::Rename, seen);
+            self.record_unless_full(service.to_owned(), own.to_owned(), HomeReason::Rename, seen);
         }
     }
 
     /// Returns the services that were moved during a [`downgrade`], each with its new host.
-    pub(super) fn unrecorded_moves(&self, seen: &Observation) -> Vec<(String, String)> {
+    pub(super) fn unrecorded_moves(&self, seen: &HomesContext) -> Vec<(String, String)> {
         let (homes, view, older) = (&self.homes, &seen.view, seen.older_agents());
         let downgrade = self
             .origin
@@ -226,10 +230,10 @@ impl Table {
         moves.collect()
     }
 
-    fn record_first_homes(&mut self, seen: &Observation) {
+    fn record_first_homes(&mut self, seen: &HomesContext) {
         for (service, host) in homeless_services(&seen.view, &self.homes) {
             // The `sidecar compose` of an older agent would move the data without a decision.
-            if !seen.member(&host).is_some_and(keeps_homes) {
+            if !seen.member(&host).is_some_and(supports_homes) {
                 continue;
             }
             let mut copies = seen.view.catalog.services();
@@ -240,7 +244,7 @@ impl Table {
             } else {
                 HomeReason::FirstStart
             };
-            self.record_if_room(service, host, reason, seen);
+            self.record_unless_full(service, host, reason, seen);
         }
     }
 }

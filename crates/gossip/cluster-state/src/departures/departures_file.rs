@@ -3,8 +3,8 @@
 use std::{cmp::Reverse, time::Duration};
 
 use catalog::{DepartedHost, Departure, Timestamp, json};
-use memberlist::Lost;
-use sys::files::state_file::{Kind, StateDirectory, StateFile};
+use memberlist::LostMember;
+use sys::files::state_file::{RetentionPolicy, StateDirectory, StateFile};
 
 use crate::join::known_members::KnownMembers;
 
@@ -18,8 +18,8 @@ pub(crate) const FILE: StateFile = StateFile {
     version: 1,
     // `INSTANCES_BYTES_MAX`, plus space for the host entries with names of maximum length.
     bytes_max: 3 << 20,
-    kind: Kind::Plain,
-    loss: "the agent knows the services of dead hosts only from other agents",
+    kind: RetentionPolicy::Plain,
+    loss_effect: "the agent knows the services of dead hosts only from other agents",
 };
 
 /// Returns the departed hosts that the previous agent knew. Blocks.
@@ -37,19 +37,23 @@ pub fn load(
 
 /// Keeps only the entries of stored members. Those members are discarded when the host may have
 /// moved to another cluster.
-fn restore(mut stored: Vec<DepartedHost>, members: &[Lost], now: Timestamp) -> Vec<DepartedHost> {
+fn restore(
+    mut stored: Vec<DepartedHost>,
+    members: &[LostMember],
+    now: Timestamp,
+) -> Vec<DepartedHost> {
     stored.retain(|host| members.iter().any(|member| member.name == host.name));
     // Earlier versions have stored only the members.
     for member in members.iter().filter(|member| member.failed.is_some()) {
         if stored.iter().all(|host| host.name != member.name) {
-            stored.push(of_lost(member, now));
+            stored.push(from_lost_member(member, now));
         }
     }
     stored
 }
 
 /// Builds a departed-host entry for a lost member, of which only name and address are known.
-pub(crate) fn of_lost(member: &Lost, now: Timestamp) -> DepartedHost {
+pub(crate) fn from_lost_member(member: &LostMember, now: Timestamp) -> DepartedHost {
     DepartedHost {
         name: member.name.clone(),
         address: member.addr,
@@ -66,7 +70,7 @@ pub(crate) fn of_lost(member: &Lost, now: Timestamp) -> DepartedHost {
 
 /// Sorts hosts by departure, newest first, and drops the instance lists that no longer fit into
 /// [`INSTANCES_BYTES_MAX`].
-pub(crate) fn bounded(mut hosts: Vec<DepartedHost>) -> Vec<DepartedHost> {
+pub(crate) fn sort_and_limit_size(mut hosts: Vec<DepartedHost>) -> Vec<DepartedHost> {
     hosts.sort_unstable_by_key(|host| Reverse(host.since));
     let mut room = INSTANCES_BYTES_MAX;
     for host in &mut hosts {
@@ -82,15 +86,15 @@ pub(crate) fn bounded(mut hosts: Vec<DepartedHost>) -> Vec<DepartedHost> {
 
 /// Returns the content of the file.
 pub(crate) fn encode(hosts: Vec<DepartedHost>) -> Vec<u8> {
-    sys::json::encode(&bounded(hosts))
+    sys::json::encode(&sort_and_limit_size(hosts))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn lost(name: &str, failed: Option<u64>) -> Lost {
-        Lost {
+    fn lost(name: &str, failed: Option<u64>) -> LostMember {
+        LostMember {
             name: name.to_owned(),
             addr: ([10, 0, 0, 2], 7946).into(),
             failed: failed.map(Duration::from_secs),
@@ -103,9 +107,9 @@ mod tests {
         let now = Timestamp::EPOCH.plus(Duration::from_secs(1000));
         let known = DepartedHost {
             last_heard: Some(now),
-            ..of_lost(&lost("known", Some(0)), now)
+            ..from_lost_member(&lost("known", Some(0)), now)
         };
-        let stranger = of_lost(&lost("of another cluster", Some(0)), now);
+        let stranger = from_lost_member(&lost("of another cluster", Some(0)), now);
         let stored = serde_json::from_slice(&encode(vec![known.clone(), stranger])).unwrap();
         let members = [
             lost("alive", None),
@@ -127,7 +131,7 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::released::assert_state_survives(FILE, |directory| {
+        sys::release_fixtures::assert_state_survives(FILE, |directory| {
             encode(directory.load_json(FILE).unwrap())
         });
     }

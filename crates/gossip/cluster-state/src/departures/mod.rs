@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use self::departures_file::FILE;
 use crate::{
     member_meta::{self, Feature, Kind, MemberMeta},
-    peer_query::{self, Topic},
+    peer_query::{self, QueryTopic},
     writer::{WriterCommand, now},
 };
 
@@ -35,24 +35,24 @@ use crate::{
 const CHANGE_DELAY: Duration = Duration::from_secs(1);
 /// Interval between comparisons with a peer while a host is dead, or after a failed comparison.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(30);
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long after startup the members known to the previous agent have to reappear before they
 /// count as dead.
-const APPEAR_WITHIN: Duration = Duration::from_secs(30);
+const REAPPEAR_TIMEOUT: Duration = Duration::from_secs(30);
 /// Average number of agents that query a dead host's predecessor in name order. More would exhaust
 /// its connections.
-const NEIGHBOUR_ASKERS: f64 = 32.0;
+const PREDECESSOR_QUERIERS: f64 = 32.0;
 
 /// Query with the sender's list of departed hosts, without their instances.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct PeerQuestion {
+pub struct DeparturesQuery {
     departed: Vec<DepartedHost>,
 }
 
-impl peer_query::Question for PeerQuestion {
-    const TOPIC: Topic = Topic::Departures;
-    const TIMEOUT: Duration = ANSWER_TIMEOUT;
-    type Answer = Vec<DepartedHost>;
+impl peer_query::PeerQuery for DeparturesQuery {
+    const TOPIC: QueryTopic = QueryTopic::Departures;
+    const TIMEOUT: Duration = RESPONSE_TIMEOUT;
+    type Response = Vec<DepartedHost>;
 }
 
 /// Keeps this agent's list of departed hosts in sync with its peers.
@@ -71,7 +71,7 @@ impl Departures {
         self.views_rx.borrow().catalog.clone()
     }
 
-    pub(crate) async fn command(&self, command: WriterCommand) {
+    pub(crate) async fn send_command(&self, command: WriterCommand) {
         if let Some(commands_tx) = self.commands_tx.upgrade() {
             // Fails only if the agent is stopping.
             let _ = commands_tx.send(command).await;
@@ -79,9 +79,12 @@ impl Departures {
     }
 
     /// Responds to another agent's query with the entries that it lacks.
-    pub fn answer(&self, PeerQuestion { mut departed }: PeerQuestion) -> Option<Vec<DepartedHost>> {
+    pub fn respond(
+        &self,
+        DeparturesQuery { mut departed }: DeparturesQuery,
+    ) -> Option<Vec<DepartedHost>> {
         let snapshot = self.snapshot();
-        let news = news_for(&departed, &snapshot);
+        let news = updates_for(&departed, &snapshot);
         // Deaths are only taken from responses, because those include the instances.
         departed.retain(|host| {
             let own = snapshot.departed.get(&*host.name);
@@ -94,19 +97,24 @@ impl Departures {
                 .try_send(WriterCommand::MergeDeparted(departed))
                 .ok()?;
         }
-        Some(departures_file::bounded(news))
+        Some(departures_file::sort_and_limit_size(news))
     }
 
     /// Sends a list to these members and merges their responses. Returns the names of those that
     /// did not respond.
     async fn compare(&self, members: Vec<Member>, departed: Vec<DepartedHost>) -> Vec<String> {
-        let (from, question) = (self.snapshot().hostname.clone(), PeerQuestion { departed });
+        let (from, question) = (
+            self.snapshot().hostname.clone(),
+            DeparturesQuery { departed },
+        );
         let mut unanswered = Vec::new();
-        for (member, answer) in peer_query::ask(&self.gossip, &from, members, &question).await {
+        for (member, answer) in
+            peer_query::query_members(&self.gossip, &from, members, &question).await
+        {
             match answer {
                 Ok(mut hosts) => {
                     hosts.retain(is_valid);
-                    self.command(WriterCommand::MergeDeparted(hosts)).await;
+                    self.send_command(WriterCommand::MergeDeparted(hosts)).await;
                 }
                 Err(_) => unanswered.push(member.name),
             }
@@ -137,27 +145,28 @@ impl Departures {
             since,
             ..dead.without_instances()
         };
-        self.command(WriterCommand::MergeDeparted(vec![forgotten]))
+        self.send_command(WriterCommand::MergeDeparted(vec![forgotten]))
             .await;
         let mut views_rx = self.views_rx.clone();
         let is_applied = |view: &Arc<View>| !dead_names(&view.catalog).contains(&dead.name);
-        let applied = timeout(ANSWER_TIMEOUT, views_rx.wait_for(is_applied))
+        let applied = timeout(RESPONSE_TIMEOUT, views_rx.wait_for(is_applied))
             .await
             .is_ok();
         let snapshot = self.snapshot();
         if !applied {
             return vec![snapshot.hostname.to_string()];
         }
-        self.compare(self.other_agents(), summary(&snapshot)).await
+        self.compare(self.other_agents(), departed_without_instances(&snapshot))
+            .await
     }
 
     /// Keeps the list in sync with peers, and stores it after each change and at `shutdown`.
-    pub async fn keep(self, directory: StateDirectory, seed: u64, shutdown: CancellationToken) {
+    pub async fn run_sync(self, directory: StateDirectory, seed: u64, shutdown: CancellationToken) {
         let exchange = async {
             tokio::join!(
                 self.compare_when_due(Pcg64Mcg::seed_from_u64(seed)),
-                self.follow_identity(),
-                self.list_missing_members(),
+                self.clear_on_cluster_change(),
+                self.mark_missing_members_dead(),
             )
         };
         tokio::join!(
@@ -196,17 +205,18 @@ impl Departures {
             sleep(CHANGE_DELAY).await;
             // An empty merge expires old entries.
             if !self.snapshot().departed.is_empty() {
-                self.command(WriterCommand::MergeDeparted(Vec::new())).await;
+                self.send_command(WriterCommand::MergeDeparted(Vec::new()))
+                    .await;
             }
             members_rx.mark_unchanged();
             let snapshot = self.snapshot();
             let dead = dead_names(&snapshot);
             if !is_informed || !dead.is_empty() || !compared.is_empty() {
                 let new_death = dead.iter().find(|name| !compared.contains(*name));
-                let partner = partner(self.other_agents(), new_death, started, &mut rng);
+                let partner = choose_peer(self.other_agents(), new_death, started, &mut rng);
                 is_informed = match partner {
                     Some(member) => self
-                        .compare(vec![member], summary(&snapshot))
+                        .compare(vec![member], departed_without_instances(&snapshot))
                         .await
                         .is_empty(),
                     None => false,
@@ -231,7 +241,7 @@ impl Departures {
     }
 
     /// Clears the list when this host moves to another cluster.
-    async fn follow_identity(&self) {
+    async fn clear_on_cluster_change(&self) {
         let (own, mut members_rx) = (
             self.snapshot().hostname.clone(),
             self.gossip.members_changed(),
@@ -242,7 +252,7 @@ impl Departures {
             // A host that is leaving is no longer among the members, and has not moved.
             if current.is_some() {
                 if previous.is_some() && current != previous {
-                    self.command(WriterCommand::ClusterChanged).await;
+                    self.send_command(WriterCommand::ClusterChanged).await;
                 }
                 previous = current;
             }
@@ -255,11 +265,11 @@ impl Departures {
     /// Marks members known to the previous agent as dead if they do not reappear, unless a
     /// longer-running peer would know better. After a power failure of all hosts, no agent has seen
     /// the death of a host that stays off.
-    async fn list_missing_members(&self) {
+    async fn mark_missing_members_dead(&self) {
         let started = now().wall;
-        sleep(APPEAR_WITHIN).await;
+        sleep(REAPPEAR_TIMEOUT).await;
         let members = self.gossip.members();
-        let earlier = started.minus(APPEAR_WITHIN * 2);
+        let earlier = started.minus(REAPPEAR_TIMEOUT * 2);
         let is_witness = |member: &Member| {
             MemberMeta::parse(&member.meta)
                 .started
@@ -272,15 +282,15 @@ impl Departures {
         {
             return;
         }
-        let mut missing = self.gossip.lost().await;
+        let mut missing = self.gossip.lost_members().await;
         // A member at the same address is that host under a new name.
         missing.retain(|lost| {
             lost.failed.is_none() && members.iter().all(|member| member.addr != lost.addr)
         });
         let hosts = missing
             .iter()
-            .map(|lost| departures_file::of_lost(lost, started));
-        self.command(WriterCommand::MergeDeparted(hosts.collect()))
+            .map(|lost| departures_file::from_lost_member(lost, started));
+        self.send_command(WriterCommand::MergeDeparted(hosts.collect()))
             .await;
     }
 }
@@ -295,13 +305,13 @@ fn dead_names(snapshot: &Snapshot) -> Vec<String> {
     dead.map(|host| host.name.clone()).collect()
 }
 
-fn summary(snapshot: &Snapshot) -> Vec<DepartedHost> {
+fn departed_without_instances(snapshot: &Snapshot) -> Vec<DepartedHost> {
     let hosts = snapshot.departed.values();
     hosts.map(|host| host.without_instances()).collect()
 }
 
 /// Returns the entries that a peer with this list lacks, or has in an earlier version.
-fn news_for(theirs: &[DepartedHost], snapshot: &Snapshot) -> Vec<DepartedHost> {
+fn updates_for(theirs: &[DepartedHost], snapshot: &Snapshot) -> Vec<DepartedHost> {
     let mut news = snapshot.departed.clone();
     for other in theirs {
         if news
@@ -321,7 +331,7 @@ fn news_for(theirs: &[DepartedHost], snapshot: &Snapshot) -> Vec<DepartedHost> {
 /// After a death, this is the dead host's predecessor by name: each member probes its successor
 /// once a second, and all others much less often in a large cluster. Otherwise an agent that has
 /// been running longer than this one is preferred.
-fn partner(
+fn choose_peer(
     mut agents: Vec<Member>,
     new_death: Option<&String>,
     started: Timestamp,
@@ -332,7 +342,7 @@ fn partner(
             && MemberMeta::parse(&member.meta).supports(Feature::Departures)
     });
     if let Some(dead) = new_death
-        && rng.random::<f64>() * (agents.len() as f64) < NEIGHBOUR_ASKERS
+        && rng.random::<f64>() * (agents.len() as f64) < PREDECESSOR_QUERIERS
     {
         let before = agents.iter().rfind(|member| member.name < *dead);
         return before.or_else(|| agents.last()).cloned();
@@ -369,7 +379,7 @@ mod tests {
         let agents = vec![agent("b", 200), go, agent("d", 50), agent("f", 200)];
         let mut rng = Pcg64Mcg::seed_from_u64(1);
         for (dead, expected) in [(Some("c"), "b"), (Some("a"), "f"), (None, "d")] {
-            let partner = partner(
+            let partner = choose_peer(
                 agents.clone(),
                 dead.map(str::to_owned).as_ref(),
                 time(100),
@@ -381,8 +391,8 @@ mod tests {
 
     #[test]
     fn messages_of_released_versions_survive() {
-        use sys::released::{assert_messages_survive, gossip};
-        assert_messages_survive::<PeerQuestion>(gossip("departed-question"));
+        use sys::release_fixtures::{assert_messages_survive, gossip};
+        assert_messages_survive::<DeparturesQuery>(gossip("departed-question"));
         assert_messages_survive::<Vec<DepartedHost>>(gossip("departed-answer"));
     }
 }

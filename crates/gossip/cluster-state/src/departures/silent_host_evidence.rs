@@ -19,9 +19,9 @@ use tokio::{
 use crate::{departures::Departures, writer::WriterCommand};
 
 /// Minimum interval between probes, and the connect timeout for the gossip port.
-const TEST_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of hosts to probe. For the others, the full grace period applies.
-const TESTED_MAX: usize = 64;
+const PROBED_HOSTS_MAX: usize = 64;
 
 /// Probes the silent hosts until the writer task exits.
 pub async fn watch(departures: Departures, is_expelled: impl Fn(&str) -> bool) {
@@ -30,16 +30,16 @@ pub async fn watch(departures: Departures, is_expelled: impl Fn(&str) -> bool) {
     while views_rx.wait_for(has_silent).await.is_ok() {
         let silent = views_rx.borrow().catalog.silent.clone();
         let members = departures.gossip.members();
-        let deadline = Instant::now() + TEST_INTERVAL;
+        let deadline = Instant::now() + PROBE_INTERVAL;
         let mut tests = Vec::new();
         for (name, host) in silent.iter() {
             let mut others = members.iter().filter(|member| *member.name != **name);
             if is_expelled(name) || others.any(|member| member.addr == host.address) {
                 departures
-                    .command(WriterCommand::EndSilence(name.clone()))
+                    .send_command(WriterCommand::EndSilence(name.clone()))
                     .await;
-            } else if tests.len() < TESTED_MAX {
-                tests.push(test(&departures, name.clone(), host));
+            } else if tests.len() < PROBED_HOSTS_MAX {
+                tests.push(probe_host(&departures, name.clone(), host));
             }
         }
         join_all(tests).await;
@@ -47,9 +47,11 @@ pub async fn watch(departures: Departures, is_expelled: impl Fn(&str) -> bool) {
     }
 }
 
-async fn test(departures: &Departures, name: Arc<str>, host: &SilentHost) {
+async fn probe_host(departures: &Departures, name: Arc<str>, host: &SilentHost) {
     if runs_without_agent(host).await {
-        departures.command(WriterCommand::EndSilence(name)).await;
+        departures
+            .send_command(WriterCommand::EndSilence(name))
+            .await;
     }
 }
 
@@ -58,12 +60,12 @@ async fn runs_without_agent(host: &SilentHost) -> bool {
     // one that only drops gossip traffic.
     let serves = match instance_port(host) {
         Some(port) => matches!(
-            timeout(TEST_INTERVAL / 2, half_open::test(port)).await,
+            timeout(PROBE_INTERVAL / 2, half_open::probe(port)).await,
             Ok(Ok(()))
         ),
         None => false,
     };
-    match timeout(TEST_INTERVAL, TcpStream::connect(host.address)).await {
+    match timeout(PROBE_INTERVAL, TcpStream::connect(host.address)).await {
         Ok(Ok(_)) => false,
         Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => true,
         Ok(Err(_)) | Err(_) => serves,

@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use catalog::{Difference, Service, Snapshot, json};
+use catalog::{InstanceDiff, Service, Snapshot, json};
 use futures_util::future::BoxFuture;
 use memberlist::Handle;
 use routes::View;
@@ -21,22 +21,22 @@ use sys::lock;
 use tokio::sync::{Semaphore, watch};
 
 use crate::{
-    sync::anti_entropy::{Message, MessageHeader, Position},
+    sync::anti_entropy::{FeedPosition, Message, MessageHeader},
     writer::now,
 };
 
 /// Maximum time that a long-poll request is held. A follower notices an unresponsive member soon
 /// after this, and an idle request costs about 1 kB including its connection.
-pub(crate) const HOLD: Duration = Duration::from_secs(5);
+pub(crate) const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of held requests. Further requests get an immediate response, and their hosts
-/// poll every [`HOLD`].
-const HELD_MAX: usize = 128;
+/// poll every [`LONG_POLL_TIMEOUT`].
+const HELD_REQUESTS_MAX: usize = 128;
 /// Number of served snapshots that are kept.
-const SERVED_MAX: usize = 32;
+const SERVED_SNAPSHOTS_MAX: usize = 32;
 
 /// Serves followers' long-poll requests for catalog changes.
 #[derive(Debug)]
-pub struct Feed {
+pub struct ChangeFeed {
     view_rx: watch::Receiver<Arc<View>>,
     /// Set once gossip has started.
     gossip: OnceLock<Handle>,
@@ -45,13 +45,13 @@ pub struct Feed {
     served: Mutex<VecDeque<Arc<Snapshot>>>,
 }
 
-impl Feed {
+impl ChangeFeed {
     /// Creates the feed of this catalog.
     pub fn new(view_rx: watch::Receiver<Arc<View>>) -> Self {
         Self {
             view_rx,
             gossip: OnceLock::new(),
-            held: Semaphore::new(HELD_MAX),
+            held: Semaphore::new(HELD_REQUESTS_MAX),
             served: Mutex::default(),
         }
     }
@@ -62,9 +62,9 @@ impl Feed {
         let _ = self.gossip.set(gossip);
     }
 
-    /// See [`memberlist::Delegate::hold`].
+    /// See [`memberlist::Delegate::long_poll`].
     pub(crate) fn hold(&self, request: &Bytes) -> Option<BoxFuture<'_, bool>> {
-        let position = Position::of_request(request)?;
+        let position = FeedPosition::from_request(request)?;
         Some(Box::pin(async move {
             // A follower would mistake a starting agent's incomplete catalog for the cluster's.
             let is_routing = self.view_rx.borrow().is_routing;
@@ -73,13 +73,15 @@ impl Feed {
             };
             if let Ok(_permit) = self.held.try_acquire() {
                 // If nothing changes in time, the reply tells the follower that it is up to date.
-                let _ = tokio::time::timeout(HOLD, self.await_news(gossip, position)).await;
+                let _ =
+                    tokio::time::timeout(LONG_POLL_TIMEOUT, self.wait_for_change(gossip, position))
+                        .await;
             }
             true
         }))
     }
 
-    async fn await_news(&self, gossip: &Handle, position: Position) {
+    async fn wait_for_change(&self, gossip: &Handle, position: FeedPosition) {
         let mut view_rx = self.view_rx.clone();
         let (mut members_rx, mut keys_rx) = (gossip.members_changed(), gossip.keys_changed());
         loop {
@@ -98,23 +100,34 @@ impl Feed {
 
     /// Returns the reply to a follower at `position`. If a member table accompanies the reply, the
     /// follower computes that table's digest itself.
-    pub(crate) fn reply(&self, position: Position) -> Option<Bytes> {
+    pub(crate) fn reply(&self, position: FeedPosition) -> Option<Bytes> {
         let gossip = self.gossip.get()?;
         let catalog = self.view_rx.borrow().catalog.clone();
-        let base = base_of(&mut lock(&self.served), &catalog, position);
+        let base = find_base_snapshot(&mut lock(&self.served), &catalog, position);
         let position = position_of(&catalog, position.members, gossip);
-        let news = news(base.as_deref(), &catalog, position);
-        Some(news.encode(&MessageHeader::of(&catalog, now().wall)))
+        let news = build_update(base.as_deref(), &catalog, position);
+        Some(news.encode(&MessageHeader::from_snapshot(&catalog, now().wall)))
     }
 }
 
 /// Builds the update that takes a follower from `base` to `catalog`, which is at `position`.
-pub fn news(base: Option<&Snapshot>, catalog: &Snapshot, position: Position) -> Message {
+pub fn build_update(
+    base: Option<&Snapshot>,
+    catalog: &Snapshot,
+    position: FeedPosition,
+) -> Message {
     let changed = base.and_then(|base| changed_records(base, catalog));
     let is_whole = changed.is_none();
     // Include tombstones, since a follower that is still in gossip keeps records missing from a
     // reply.
-    let all = || Vec::from_iter(catalog.hosts.values().flat_map(|host| host.written()));
+    let all = || {
+        Vec::from_iter(
+            catalog
+                .hosts
+                .values()
+                .flat_map(|host| host.origin_records()),
+        )
+    };
     let records = changed.unwrap_or_else(all).into_iter();
     let records = Vec::from_iter(records.map(|record| json::encode_service(record)));
     Message::News {
@@ -124,8 +137,8 @@ pub fn news(base: Option<&Snapshot>, catalog: &Snapshot, position: Position) -> 
     }
 }
 
-fn position_of(catalog: &Snapshot, members: u64, gossip: &Handle) -> Position {
-    Position {
+fn position_of(catalog: &Snapshot, members: u64, gossip: &Handle) -> FeedPosition {
+    FeedPosition {
         root: catalog.digest.root(),
         version: catalog.version,
         members,
@@ -136,17 +149,17 @@ fn position_of(catalog: &Snapshot, members: u64, gossip: &Handle) -> Position {
 /// Adds `current` to the served snapshots, and returns the one that a follower at `position` has.
 /// Any snapshot with the same digest root will do, as the follower may have got its records from
 /// another member.
-fn base_of(
+fn find_base_snapshot(
     served: &mut VecDeque<Arc<Snapshot>>,
     current: &Arc<Snapshot>,
-    position: Position,
+    position: FeedPosition,
 ) -> Option<Arc<Snapshot>> {
     if served
         .front()
         .is_none_or(|last| last.version != current.version)
     {
         served.push_front(current.clone());
-        served.truncate(SERVED_MAX);
+        served.truncate(SERVED_SNAPSHOTS_MAX);
     }
     let mut alike = served
         .iter()
@@ -160,10 +173,10 @@ fn base_of(
 /// Returns the records that differ from `base`, as their origins wrote them; `None` if one has gone without a tombstone.
 fn changed_records<'a>(base: &Snapshot, current: &'a Snapshot) -> Option<Vec<&'a Arc<Service>>> {
     let mut records = Vec::new();
-    for Difference { before, after } in current.changes_since(base) {
+    for InstanceDiff { before, after } in current.changes_since(base) {
         match after {
             // A follower derives the tombstones of a dead host from the member table.
-            Some(after) => records.extend(current.written(&after.hostname, &after.id)),
+            Some(after) => records.extend(current.origin_record(&after.hostname, &after.id)),
             None if before.is_some_and(|before| !before.is_tombstone()) => return None,
             None => {}
         }
@@ -173,11 +186,11 @@ fn changed_records<'a>(base: &Snapshot, current: &'a Snapshot) -> Option<Vec<&'a
 
 #[cfg(test)]
 mod tests {
-    use catalog::{Author, State, Upkeep};
+    use catalog::{Author, CatalogState, ExpiryPolicy};
 
     use super::*;
 
-    fn put(state: &mut State, id: &str, status: u8) {
+    fn put(state: &mut CatalogState, id: &str, status: u8) {
         let now = now();
         let record = format!(
             r#"{{"ID":"{id}","Name":"web","Hostname":"b","Status":{status},"Updated":"{}"}}"#,
@@ -189,22 +202,22 @@ mod tests {
 
     #[test]
     fn follower_gets_only_the_records_that_have_changed() {
-        let mut state = State::new("a", "lab");
-        state.member_up("b", Upkeep::Membership, now());
+        let mut state = CatalogState::new("a", "lab");
+        state.member_up("b", ExpiryPolicy::Membership, now());
         for id in ["kept", "removed"] {
             put(&mut state, id, 0);
         }
         let (mut served, first) = (VecDeque::new(), Arc::new(state.snapshot().clone()));
-        assert!(base_of(&mut served, &first, Position::default()).is_none());
+        assert!(find_base_snapshot(&mut served, &first, FeedPosition::default()).is_none());
 
         put(&mut state, "removed", 1);
         put(&mut state, "new", 0);
         let second = Arc::new(state.snapshot().clone());
-        let position = Position {
+        let position = FeedPosition {
             root: first.digest.root(),
-            ..Position::default()
+            ..FeedPosition::default()
         };
-        let base = base_of(&mut served, &second, position).unwrap();
+        let base = find_base_snapshot(&mut served, &second, position).unwrap();
         let changed = changed_records(&base, &second).unwrap();
         let ids = Vec::from_iter(changed.iter().map(|record| record.id.as_str()));
         assert_eq!(ids, ["new", "removed"]);

@@ -4,7 +4,7 @@
 //! | member | request | delay of a change |
 //! |---|---|---|
 //! | with a [`super::change_feed`] | held until there are changes, which the reply has | one round trip |
-//! | older agent | a comparison of roots, and the whole state if they differ | [`HOLD`] |
+//! | older agent | a comparison of roots, and the whole state if they differ | [`LONG_POLL_TIMEOUT`] |
 //! | Go Sidecar, or a seed of unknown kind | the whole state | [`WHOLE_STATE_INTERVAL`] |
 //!
 //! Each reply makes the catalog current for a limited time. Times are measured since boot,
@@ -29,24 +29,24 @@ use tokio::{
 };
 use tracing::debug;
 
-use crate::detached::source_choice::{Candidates, Protocol, SourceChoice};
+use crate::detached::source_selection::{Candidates, FetchProtocol, SourceSelector};
 use crate::{
     attachment_state::Attachment,
-    detached::change_feed::HOLD,
-    join::{KeyRenewal, Renewal},
+    detached::change_feed::LONG_POLL_TIMEOUT,
+    join::{KeyRenewal, RenewalOutcome},
     member_meta,
     peer_query::{malformed, timed_out},
-    sync::anti_entropy::{Message, MessageHeader, Position, TableComparison},
+    sync::anti_entropy::{FeedPosition, Message, MessageHeader, TableComparison},
     writer::{WriterCommand, now, suspend::boot_time},
 };
 
 /// Extra time allowed for a reply on top of the long-poll timeout. Nothing else reveals an
 /// unresponsive member, or a NAT that has dropped the connection.
-const REPLY_WITHIN: Duration = Duration::from_secs(3);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a reply that may contain the whole catalog.
-const TRANSFER_WITHIN: Duration = Duration::from_secs(60);
+const FULL_TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for failing over to another member before the catalog counts as stale.
-const CHANGE_WITHIN: Duration = Duration::from_secs(1);
+const FAILOVER_GRACE: Duration = Duration::from_secs(1);
 /// Interval of requests for the whole state: half of Go's default, so that the refresh of a record arrives before it expires.
 const WHOLE_STATE_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum time between two full resyncs caused by differing catalogs. Catalogs can differ
@@ -54,12 +54,12 @@ const WHOLE_STATE_INTERVAL: Duration = Duration::from_secs(10);
 const REPAIR_INTERVAL_MIN: Duration = Duration::from_secs(30);
 /// Delay after a reply with changes, and the extra delay per member if the reply included the
 /// member table.
-const PAUSE: Duration = Duration::from_millis(50);
-const PAUSE_PER_MEMBER: Duration = Duration::from_millis(3);
+const POLL_DELAY: Duration = Duration::from_millis(50);
+const POLL_DELAY_PER_MEMBER: Duration = Duration::from_millis(3);
 /// How often to fetch gossip keys from members that do not report key changes, in seconds.
 const KEY_INTERVAL_SECONDS: u64 = 60;
 /// Backoff after failed requests.
-const RETRIES: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(3));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(3));
 /// Longest sleep before rechecking the clock, because timers stop during a suspend.
 const CLOCK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -91,13 +91,13 @@ impl fmt::Debug for Follower {
 
 /// The followed member.
 #[derive(Debug)]
-struct Source {
+struct FollowedMember {
     address: SocketAddr,
-    protocol: Protocol,
+    protocol: FetchProtocol,
     /// Position in the member's change feed. Has no version until the first reply, so that the
     /// first request is not held.
-    position: Position,
-    /// [`Position::keys`] at the last successful request for keys.
+    position: FeedPosition,
+    /// [`FeedPosition::keys`] at the last successful request for keys.
     keys_fetched: Option<u64>,
     /// Consecutive replies after which the catalogs differed. One is normal: the member table may
     /// be ahead of the records.
@@ -149,13 +149,13 @@ impl Follower {
     }
 
     async fn follow(&self, current_until: &Mutex<Duration>) {
-        let (mut choice, mut retries) = (SourceChoice::default(), RETRIES);
+        let (mut choice, mut retries) = (SourceSelector::default(), RETRY_BACKOFF);
         let mut repair_from = Duration::ZERO;
         loop {
             let seeds = self.gossip.seeds().await;
             let chosen = choice.choose(self.candidates(), &seeds, &mut rand::rng());
             if let Some((address, protocol)) = chosen {
-                let mut source = Source::new(address, protocol, self.expected_root());
+                let mut source = FollowedMember::new(address, protocol, self.expected_root());
                 loop {
                     let step = self.step(&mut source, current_until, &mut repair_from);
                     if let Err(error) = step.await {
@@ -165,13 +165,14 @@ impl Follower {
                         }
                         break;
                     }
-                    retries = RETRIES;
-                    if !choice.keeps((address, protocol), self.candidates(), &mut rand::rng()) {
+                    retries = RETRY_BACKOFF;
+                    if !choice.should_keep((address, protocol), self.candidates(), &mut rand::rng())
+                    {
                         break;
                     }
                 }
             }
-            sleep(retries.next_pause()).await;
+            sleep(retries.next_delay()).await;
         }
     }
 
@@ -183,13 +184,13 @@ impl Follower {
     /// Fetches and applies one reply, and sleeps until the next request is due.
     async fn step(
         &self,
-        source: &mut Source,
+        source: &mut FollowedMember,
         current_until: &Mutex<Duration>,
         repair_from: &mut Duration,
     ) -> Result<(), JoinError> {
         let (asked_at, before) = (boot_time(), source.position);
-        let state = self.fetch_in_time(source).await?;
-        let is_whole = source.note_reply(&state)?;
+        let state = self.fetch_with_timeout(source).await?;
+        let is_whole = source.apply_reply(&state)?;
         let is_same = self.merge(state).await;
         // Only a reply that shows a complete catalog makes a stale host current. A full reply
         // counts even if the digest roots differ, which they may do permanently. A current host
@@ -200,7 +201,7 @@ impl Follower {
             self.publish(until);
         }
         self.update_keys(source).await;
-        let pause = self.pause(source, before, asked_at);
+        let pause = self.next_poll_delay(source, before, asked_at);
         source.repair_if_due(is_same, repair_from);
         sleep_until(boot_time() + pause).await;
         Ok(())
@@ -208,7 +209,7 @@ impl Follower {
 
     /// Fetches the gossip keys if the source reports that they changed. After a failure, the next
     /// step tries again.
-    async fn update_keys(&self, source: &mut Source) {
+    async fn update_keys(&self, source: &mut FollowedMember) {
         let keys = Some(source.position.keys);
         if source.keys_fetched != keys && self.fetch_keys(source.address).await {
             source.keys_fetched = keys;
@@ -216,24 +217,29 @@ impl Follower {
     }
 
     /// Returns the delay before the next request. `before` is the position of the previous one.
-    fn pause(&self, source: &Source, before: Position, asked_at: Duration) -> Duration {
-        if source.protocol != Protocol::Feed || source.position == before {
+    fn next_poll_delay(
+        &self,
+        source: &FollowedMember,
+        before: FeedPosition,
+        asked_at: Duration,
+    ) -> Duration {
+        if source.protocol != FetchProtocol::Feed || source.position == before {
             // Avoid a busy loop if a member replies immediately without changes. If it held the
             // request, the interval has already passed.
             (asked_at + source.interval()).saturating_sub(boot_time())
         } else if source.position.members != before.members {
             // Every membership change resends the whole table, so large clusters batch more changes
             // per reply.
-            PAUSE + PAUSE_PER_MEMBER * self.gossip.members_changed().borrow().len() as u32
+            POLL_DELAY + POLL_DELAY_PER_MEMBER * self.gossip.members_changed().borrow().len() as u32
         } else {
-            PAUSE
+            POLL_DELAY
         }
     }
 
-    async fn fetch_in_time(&self, source: &mut Source) -> Result<Bytes, JoinError> {
+    async fn fetch_with_timeout(&self, source: &mut FollowedMember) -> Result<Bytes, JoinError> {
         let within = match source.position.version {
-            0 => TRANSFER_WITHIN,
-            _ => HOLD + REPLY_WITHIN,
+            0 => FULL_TRANSFER_TIMEOUT,
+            _ => LONG_POLL_TIMEOUT + REPLY_TIMEOUT,
         };
         let mut advertise_rx = self.advertise_rx.clone();
         advertise_rx.mark_unchanged();
@@ -248,10 +254,13 @@ impl Follower {
     }
 
     /// Fetches the source's catalog state. The gossip layer applies the accompanying member table.
-    async fn fetch(&self, source: &mut Source) -> Result<Bytes, JoinError> {
+    async fn fetch(&self, source: &mut FollowedMember) -> Result<Bytes, JoinError> {
         let catalog = self.view_rx.borrow().catalog.clone();
-        let (head, position) = (MessageHeader::of(&catalog, now().wall), source.position);
-        if source.protocol == Protocol::Roots {
+        let (head, position) = (
+            MessageHeader::from_snapshot(&catalog, now().wall),
+            source.position,
+        );
+        if source.protocol == FetchProtocol::Roots {
             let (records, members) = (self.expected_root(), Some(position.members));
             let root = Message::Root { records, members }.encode(&head);
             let (reply, _) = self.gossip.fetch(source.address, root).await?;
@@ -261,7 +270,7 @@ impl Follower {
             }
         }
         let mut request = Bytes::new();
-        if source.protocol == Protocol::Feed {
+        if source.protocol == FetchProtocol::Feed {
             let own = self.gossip.member(&head.from);
             let host_key = own.and_then(|own| member_meta::host_key(&own.meta));
             let host_key = host_key
@@ -290,20 +299,20 @@ impl Follower {
     /// Fetches the gossip keys from `member`. Returns whether this host now has them.
     async fn fetch_keys(&self, member: SocketAddr) -> bool {
         match &self.keys {
-            Some(keys) => matches!(keys.renew(vec![member]).await, Renewal::Renewed),
+            Some(keys) => matches!(keys.renew(vec![member]).await, RenewalOutcome::Renewed),
             None => true,
         }
     }
 }
 
-impl Source {
-    fn new(address: SocketAddr, protocol: Protocol, root: u64) -> Self {
+impl FollowedMember {
+    fn new(address: SocketAddr, protocol: FetchProtocol, root: u64) -> Self {
         Self {
             address,
             protocol,
-            position: Position {
+            position: FeedPosition {
                 root,
-                ..Position::default()
+                ..FeedPosition::default()
             },
             keys_fetched: None,
             mismatches: 0,
@@ -313,8 +322,8 @@ impl Source {
     /// Returns the time between two replies while nothing changes.
     fn interval(&self) -> Duration {
         match self.protocol {
-            Protocol::Feed | Protocol::Roots => HOLD,
-            Protocol::WholeState => WHOLE_STATE_INTERVAL,
+            FetchProtocol::Feed | FetchProtocol::Roots => LONG_POLL_TIMEOUT,
+            FetchProtocol::WholeState => WHOLE_STATE_INTERVAL,
         }
     }
 
@@ -322,8 +331,8 @@ impl Source {
     /// request to fail and another member to respond.
     fn current_until(&self, asked_at: Duration) -> Duration {
         // A long transfer, or a suspend before the merge, does not make the content any newer.
-        let answered = boot_time().min(asked_at + HOLD + REPLY_WITHIN);
-        answered + self.interval() + REPLY_WITHIN + CHANGE_WITHIN
+        let answered = boot_time().min(asked_at + LONG_POLL_TIMEOUT + REPLY_TIMEOUT);
+        answered + self.interval() + REPLY_TIMEOUT + FAILOVER_GRACE
     }
 
     /// Makes the next request ask for all records if the catalogs have differed twice in a row, but
@@ -339,10 +348,10 @@ impl Source {
     }
 
     /// Updates the position from a reply. Returns whether the reply contains all records.
-    fn note_reply(&mut self, state: &Bytes) -> Result<bool, JoinError> {
+    fn apply_reply(&mut self, state: &Bytes) -> Result<bool, JoinError> {
         match (self.protocol, Message::decode(state)) {
             (
-                Protocol::Feed,
+                FetchProtocol::Feed,
                 Ok((
                     _,
                     Message::News {
@@ -351,14 +360,14 @@ impl Source {
                 )),
             ) => {
                 let members = self.position.members;
-                self.position = Position {
+                self.position = FeedPosition {
                     members,
                     ..position
                 };
                 Ok(is_whole)
             }
             // An agent that was suspended for too long sends an empty state.
-            (Protocol::Roots | Protocol::WholeState, _) if !state.is_empty() => {
+            (FetchProtocol::Roots | FetchProtocol::WholeState, _) if !state.is_empty() => {
                 self.position.keys = boot_time().as_secs() / KEY_INTERVAL_SECONDS;
                 Ok(true)
             }

@@ -2,8 +2,8 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use catalog::{MemberKind, Snapshot, Upkeep};
-use memberlist::{Lost, Member};
+use catalog::{ExpiryPolicy, MemberKind, Snapshot};
+use memberlist::{LostMember, Member};
 
 use crate::{
     member_meta::{Feature, MemberMeta},
@@ -16,7 +16,7 @@ const ACKS_WITHOUT_PING: u64 = 20;
 
 /// A snapshot of this host's gossip and catalog state.
 #[derive(Debug, Clone)]
-pub struct Observation {
+pub struct AttachmentContext {
     /// The advertised gossip address.
     pub address: SocketAddr,
     /// The catalog.
@@ -24,7 +24,7 @@ pub struct Observation {
     /// The live members, including this host, ordered by name.
     pub members: Arc<Vec<Member>>,
     /// The members that have died or left. Detached hosts are among them.
-    pub lost: Vec<Lost>,
+    pub lost: Vec<LostMember>,
     /// Gossip probe counters.
     pub counts: ProbeCounts,
     /// Whether the catalog is current.
@@ -54,7 +54,7 @@ pub struct ProbeCounts {
     pub exchanges: u64,
 }
 
-impl Observation {
+impl AttachmentContext {
     pub(super) fn has_instances(&self) -> bool {
         has_instances(&self.catalog, &self.catalog.hostname)
     }
@@ -72,7 +72,7 @@ impl Observation {
     /// another host by now, or the host to another cluster.
     pub(super) fn accepts(&self, peer: &Peer, report: &ReachReport) -> bool {
         let is_same_host = |tester: &Tester| {
-            let own = Tester::of(&self.catalog, &self.members);
+            let own = Tester::from_catalog(&self.catalog, &self.members);
             tester.name == peer.name && tester.shares_cluster_with(&own)
         };
         report.address == Some(self.address)
@@ -81,10 +81,10 @@ impl Observation {
 
     /// Whether a lost member ran other software, which would mistake a query for corrupt records.
     /// The catalog may not know of the loss yet.
-    pub(super) fn was_no_agent(&self, name: &str) -> bool {
+    pub(super) fn ran_other_software(&self, name: &str) -> bool {
         let kind = self.catalog.departed.get(name).and_then(|host| host.kind);
         kind.is_some_and(|kind| kind != MemberKind::Ours)
-            || self.catalog.members.get(name) == Some(&Upkeep::Refresh)
+            || self.catalog.members.get(name) == Some(&ExpiryPolicy::Refresh)
     }
 
     pub(super) fn is_member(&self, name: &str) -> bool {

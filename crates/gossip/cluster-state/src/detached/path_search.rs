@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::observation::{Observation, Peer};
+use super::observation::{AttachmentContext, Peer};
 
 /// Maximum number of hosts asked per search.
 const PEERS_MAX: usize = 8;
@@ -16,15 +16,20 @@ const INTERVAL: Duration = Duration::from_secs(20);
 
 /// Schedules the path searches.
 #[derive(Debug, Default)]
-pub(super) struct Search {
+pub(super) struct PathSearch {
     last: Option<Instant>,
     /// Position of the next host to ask.
     next: usize,
 }
 
-impl Search {
+impl PathSearch {
     /// Returns the hosts to ask now. `is_reached` tells whether all asked members reach this host.
-    pub(super) fn due(&mut self, seen: &Observation, is_reached: bool, now: Instant) -> Vec<Peer> {
+    pub(super) fn peers_due(
+        &mut self,
+        seen: &AttachmentContext,
+        is_reached: bool,
+        now: Instant,
+    ) -> Vec<Peer> {
         let Some(interval) = interval(seen, is_reached) else {
             return Vec::new();
         };
@@ -44,7 +49,7 @@ impl Search {
         // Members in a stale member table may have detached in the meantime.
         let outdated = seen.testers(true).filter(|_| !seen.is_current);
         let mut peers = Vec::from_iter(lost.chain(outdated));
-        peers.retain(|peer| peer.address != seen.address && !seen.was_no_agent(&peer.name));
+        peers.retain(|peer| peer.address != seen.address && !seen.ran_other_software(&peer.name));
         let first = self.next.checked_rem(peers.len()).unwrap_or_default();
         peers.rotate_left(first);
         peers.truncate(PEERS_MAX);
@@ -55,7 +60,7 @@ impl Search {
 }
 
 /// Returns the time between searches; `None` if this host has no reason for one.
-fn interval(seen: &Observation, is_reached: bool) -> Option<Duration> {
+fn interval(seen: &AttachmentContext, is_reached: bool) -> Option<Duration> {
     let is_alone = seen.members.len() == 1;
     if is_alone || !seen.is_current || !is_reached && seen.has_instances() {
         return Some(URGENT_INTERVAL);

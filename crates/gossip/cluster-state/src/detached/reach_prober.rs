@@ -1,4 +1,4 @@
-//! Performs the I/O for [`Decision`]: observes gossip, sends requests to peers, and publishes the
+//! Performs the I/O for [`AttachmentMachine`]: observes gossip, sends requests to peers, and publishes the
 //! results.
 
 use std::{
@@ -13,21 +13,21 @@ use tokio::{sync::watch, time::sleep_until};
 use tracing::{debug, info};
 
 use super::{
-    decision::{Action, Decision, Purpose},
-    observation::{Observation, Peer, ProbeCounts},
+    attachment_machine::{Action, AttachmentMachine, TestPurpose},
+    observation::{AttachmentContext, Peer, ProbeCounts},
 };
 use crate::{
     attachment_state::Attachment,
     member_meta, peer_query,
     reachability::{
-        ReachQuestion, ReachReport, Reports, evaluate_reports, has_instances, problems::detached,
-        unreachable_instances,
+        ReachQuery, ReachReport, Reports, evaluate_reports, has_instances,
+        problems::for_detached_host, unreachable_instances,
     },
     status::ClusterStatus,
 };
 
 /// Pending test requests: those of one round, plus those of searches that have not timed out yet.
-type Requests<'a> = FuturesUnordered<BoxFuture<'a, (Peer, Purpose, Option<ReachReport>)>>;
+type Requests<'a> = FuturesUnordered<BoxFuture<'a, (Peer, TestPurpose, Option<ReachReport>)>>;
 
 /// Requests reachability tests from peers, and applies the results.
 #[derive(Debug)]
@@ -49,9 +49,9 @@ pub struct ReachProber {
 }
 
 impl ReachProber {
-    /// Drives the [`Decision`] state machine until the future is dropped.
+    /// Drives the [`AttachmentMachine`] state machine until the future is dropped.
     pub async fn run(self) {
-        let mut decision = Decision::new(self.observe().await, Instant::now());
+        let mut decision = AttachmentMachine::new(self.observe().await, Instant::now());
         let mut requests = Requests::new();
         loop {
             tokio::select! {
@@ -67,7 +67,7 @@ impl ReachProber {
                 match action {
                     Action::Ask(peer, purpose) => requests.push(Box::pin(self.ask(peer, purpose))),
                     Action::Follow(members) => drop(self.unreaching_tx.send_replace(members)),
-                    Action::Change(attachment) => self.change(attachment).await,
+                    Action::Change(attachment) => self.apply_attachment(attachment).await,
                     Action::Join(address) => self.gossip.join_once(address),
                     Action::Publish(reports) => self.publish(&reports),
                 }
@@ -75,10 +75,10 @@ impl ReachProber {
         }
     }
 
-    async fn observe(&self) -> Observation {
-        let lost = self.gossip.lost().await;
+    async fn observe(&self) -> AttachmentContext {
+        let lost = self.gossip.lost_members().await;
         let stats = self.gossip.stats();
-        Observation {
+        AttachmentContext {
             address: self.own_address(),
             catalog: self.view_rx.borrow().catalog.clone(),
             members: self.gossip.members_changed().borrow().clone(),
@@ -97,20 +97,24 @@ impl ReachProber {
         SocketAddr::new(*self.advertise_rx.borrow(), self.gossip.local_addr().port())
     }
 
-    async fn ask(&self, peer: Peer, purpose: Purpose) -> (Peer, Purpose, Option<ReachReport>) {
+    async fn ask(
+        &self,
+        peer: Peer,
+        purpose: TestPurpose,
+    ) -> (Peer, TestPurpose, Option<ReachReport>) {
         let us = self.view_rx.borrow().catalog.hostname.clone();
-        let question = ReachQuestion {
+        let question = ReachQuery {
             address: Some(self.own_address()),
             name: us.to_string(),
         };
-        let report = peer_query::ask_at(&self.gossip, &us, peer.address, &question).await;
+        let report = peer_query::query_address(&self.gossip, &us, peer.address, &question).await;
         if let Err(error) = &report {
             debug!(peer = peer.name, %error, "no report of a test");
         }
         (peer, purpose, report.ok())
     }
 
-    async fn change(&self, attachment: Attachment) {
+    async fn apply_attachment(&self, attachment: Attachment) {
         let is_detached = attachment == Attachment::Detached;
         self.gossip.set_detached(is_detached).await;
         let before = self.attachment_tx.send_replace(attachment);
@@ -138,7 +142,7 @@ impl ReachProber {
         if *self.attachment_tx.borrow() == Attachment::Detached {
             let has_instances = has_instances(&catalog, &catalog.hostname);
             let problem = reachability.problem.take();
-            reachability.problem = problem.map(|problem| detached(problem, has_instances));
+            reachability.problem = problem.map(|problem| for_detached_host(problem, has_instances));
             instances.clear();
         }
         self.status_tx.send_modify(|cluster| {

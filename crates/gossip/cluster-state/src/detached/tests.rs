@@ -8,8 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{Author, MemberKind, Snapshot, State, json};
-use memberlist::{ClusterId, Lost, Membership, NodeState, wire::message::Versions};
+use catalog::{Author, CatalogState, MemberKind, Snapshot, json};
+use memberlist::{ClusterId, LostMember, Membership, NodeState, wire::message::Versions};
 
 use super::*;
 use crate::{
@@ -40,7 +40,7 @@ fn member(number: u8, cluster: &str) -> memberlist::Member {
 }
 
 fn catalog(number: u8, has_instances: bool) -> Arc<Snapshot> {
-    let mut state = State::new(&format!("n{number}"), "lab");
+    let mut state = CatalogState::new(&format!("n{number}"), "lab");
     if has_instances {
         let record = format!(
             r#"{{"ID":"1","Hostname":"n{number}","Updated":"{}"}}"#,
@@ -53,13 +53,13 @@ fn catalog(number: u8, has_instances: bool) -> Arc<Snapshot> {
 }
 
 fn tester(number: u8, cluster: &str, has_instances: bool) -> Tester {
-    Tester::of(&catalog(number, has_instances), &[member(number, cluster)])
+    Tester::from_catalog(&catalog(number, has_instances), &[member(number, cluster)])
 }
 
 /// The host n0 among its peers n1, n2 and so on. A peer without a report does not respond.
 struct Bench {
-    decision: Decision,
-    seen: Observation,
+    decision: AttachmentMachine,
+    seen: AttachmentContext,
     reports: BTreeMap<SocketAddr, ReachReport>,
     joined: Vec<SocketAddr>,
     requests: usize,
@@ -68,7 +68,7 @@ struct Bench {
 impl Bench {
     /// Creates a host without instances, whose peers all fail to connect to it.
     fn unreachable_for(peers: u8) -> Self {
-        let seen = Observation {
+        let seen = AttachmentContext {
             address: address(0),
             catalog: catalog(0, false),
             members: Arc::new((0..=peers).map(|number| member(number, "a")).collect()),
@@ -77,7 +77,7 @@ impl Bench {
             is_current: true,
         };
         let mut bench = Self {
-            decision: Decision::new(seen.clone(), Instant::now()),
+            decision: AttachmentMachine::new(seen.clone(), Instant::now()),
             seen,
             reports: BTreeMap::new(),
             joined: Vec::new(),
@@ -109,7 +109,7 @@ impl Bench {
     }
 
     fn has_left(&mut self, peer: u8) {
-        self.seen.lost.push(Lost {
+        self.seen.lost.push(LostMember {
             name: format!("n{peer}"),
             addr: address(peer),
             failed: Some(Duration::from_secs(3600)),
@@ -170,7 +170,7 @@ fn one_working_path_outweighs_all_failures() {
         bench.connects(working);
         let changes = bench.pass(600);
         assert!(
-            matches!(changes[..], [PartlyReached] | [Doubtful, PartlyReached]),
+            matches!(changes[..], [PartlyReachable] | [Doubtful, PartlyReachable]),
             "{changes:?}"
         );
     }
@@ -224,7 +224,7 @@ fn path_without_instances_counts_unless_the_server_has_never_connected() {
     client.connects(1);
     assert_eq!(client.pass(4), []);
     client.fails(1);
-    assert_eq!(client.pass(600), [PartlyReached]);
+    assert_eq!(client.pass(600), [PartlyReachable]);
 }
 
 #[test]
@@ -254,7 +254,7 @@ fn search_joins_only_the_lost_host_of_this_cluster() {
     }
     assert_eq!(bench.joined, []);
     bench.connects(20);
-    assert_eq!(bench.pass(60)[0], PartlyReached);
+    assert_eq!(bench.pass(60)[0], PartlyReachable);
     assert_eq!(bench.joined[0], address(20));
 }
 
@@ -263,7 +263,7 @@ fn search_never_asks_a_go_sidecar() {
     for (kind, is_asked) in [(MemberKind::Ours, true), (MemberKind::Go, false)] {
         let mut bench = Bench::unreachable_for(0);
         bench.has_left(9);
-        let mut departed = departures_file::of_lost(&bench.seen.lost[0], now().wall);
+        let mut departed = departures_file::from_lost_member(&bench.seen.lost[0], now().wall);
         departed.kind = Some(kind);
         let catalog = Arc::make_mut(&mut bench.seen.catalog);
         catalog.departed.insert_mut("n9".into(), Arc::new(departed));

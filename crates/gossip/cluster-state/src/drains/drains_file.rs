@@ -5,8 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::state_file::{Kind, StateDirectory, StateFile},
-    task::changed,
+    files::state_file::{RetentionPolicy, StateDirectory, StateFile},
+    task::changed_or_shutdown,
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -19,13 +19,13 @@ const FILE: StateFile = StateFile {
     // A drain takes a few hundred bytes.
     bytes_max: 4 << 20,
     // The next agent takes drains from the cluster only if there is no file.
-    kind: Kind::Current,
-    loss: "the agent restores only the drains that other hosts know about",
+    kind: RetentionPolicy::MustBeFresh,
+    loss_effect: "the agent restores only the drains that other hosts know about",
 };
 
 /// The drains to store. Its serialised form is the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Kept {
+pub struct StoredDrains {
     /// Increases with each change.
     #[serde(skip)]
     pub revision: u64,
@@ -38,7 +38,7 @@ pub struct Kept {
 
 /// Result of the latest attempt to store the drains.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Written {
+pub struct WriteStatus {
     /// Revision of the drains.
     pub revision: u64,
     /// Whether that revision is on disk.
@@ -46,23 +46,23 @@ pub struct Written {
 }
 
 /// Loads the drains that the previous agent stored. Returns `None` if there is no readable file. Blocks.
-pub fn load(directory: &StateDirectory) -> Option<Kept> {
+pub fn load(directory: &StateDirectory) -> Option<StoredDrains> {
     directory.load_json(FILE)
 }
 
 /// Stores each change until `shutdown`, and publishes its revision in `written_tx`. The revision is
 /// also published without a directory or after a failed write, so that no request waits forever.
-pub async fn keep(
+pub async fn persist_changes(
     directory: StateDirectory,
-    mut kept_rx: watch::Receiver<Kept>,
-    written_tx: watch::Sender<Written>,
+    mut kept_rx: watch::Receiver<StoredDrains>,
+    written_tx: watch::Sender<WriteStatus>,
     shutdown: CancellationToken,
 ) {
-    while changed(&mut kept_rx, &shutdown).await {
+    while changed_or_shutdown(&mut kept_rx, &shutdown).await {
         let kept = kept_rx.borrow_and_update().clone();
         let is_saved = directory.save_json(FILE, &kept).await;
         let revision = kept.revision;
-        written_tx.send_replace(Written { revision, is_saved });
+        written_tx.send_replace(WriteStatus { revision, is_saved });
     }
 }
 
@@ -114,16 +114,16 @@ mod tests {
     async fn every_change_is_written_and_published() {
         let path = tempfile::tempdir().unwrap();
         let directory = StateDirectory::open(path.path(), true);
-        let (kept_tx, kept_rx) = watch::channel(Kept::default());
-        let (written_tx, mut written_rx) = watch::channel(Written::default());
+        let (kept_tx, kept_rx) = watch::channel(StoredDrains::default());
+        let (written_tx, mut written_rx) = watch::channel(WriteStatus::default());
         let shutdown = CancellationToken::new();
-        let task = tokio::spawn(keep(
+        let task = tokio::spawn(persist_changes(
             directory.clone(),
             kept_rx,
             written_tx,
             shutdown.clone(),
         ));
-        kept_tx.send_replace(Kept {
+        kept_tx.send_replace(StoredDrains {
             revision: 1,
             drains: drains(),
             host: None,
@@ -134,18 +134,18 @@ mod tests {
             .unwrap();
         assert_eq!(load(&directory).unwrap().drains, drains());
         // The last change is written even if it arrives at shutdown.
-        kept_tx.send_replace(Kept {
+        kept_tx.send_replace(StoredDrains {
             revision: 2,
-            ..Kept::default()
+            ..StoredDrains::default()
         });
         shutdown.cancel();
         task.await.unwrap();
-        assert_eq!(load(&directory), Some(Kept::default()));
+        assert_eq!(load(&directory), Some(StoredDrains::default()));
     }
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::released::assert_state_survives(FILE, |directory| {
+        sys::release_fixtures::assert_state_survives(FILE, |directory| {
             FILE.encode(&load(directory).unwrap())
         });
     }

@@ -22,7 +22,7 @@ use std::{
 use catalog::{Now, Timestamp};
 use problem::{Code, Problem};
 use serde::{Deserialize, Serialize};
-use sys::{backoff::Backoff, text::to_millis};
+use sys::{backoff::Backoff, text::format_timestamp_millis};
 
 use crate::cluster_time::{ClockOffset, TOLERANCE};
 
@@ -31,25 +31,25 @@ pub type InstanceKey = (String, String);
 
 /// Backoff between the two steps of an undrain (`Unknown`, then `Alive`). Starts at five gossip
 /// rounds, enough for all members to receive the first step.
-const STEP_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(16));
+const UNDRAIN_STEP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(16));
 /// Maximum number of times the two steps of an undrain are tried. A peer that still reports
 /// `Draining` afterwards has not merely missed a step.
-const ROUNDS_MAX: u8 = 6;
+const UNDRAIN_ROUNDS_MAX: u8 = 6;
 /// A drain from a previous run ends if its instance is not found within this time: the Docker
 /// daemon may start long after the agent.
 const UNCLAIMED_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Time after startup for peers or NTP to correct the clock. Until then, a stored drain that
 /// appears long expired is kept.
-const CLOCK_SETTLES_WITHIN: Duration = Duration::from_secs(120);
+const CLOCK_SETTLE_TIME: Duration = Duration::from_secs(120);
 /// Maximum time between two checks of the wall clock: the monotonic one stops in suspend.
 const WALL_CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A command to drain or undrain an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DrainOrder {
+pub enum DrainOperation {
     /// Start the drain: the instance gets no new traffic.
     Drain {
-        /// End the drain after this time; `None` means until [`DrainOrder::Undrain`].
+        /// End the drain after this time; `None` means until [`DrainOperation::Undrain`].
         timeout: Option<Duration>,
     },
     /// End the drain.
@@ -78,14 +78,14 @@ impl HostDrain {
     /// Returns the reminder for an operator who has forgotten the drain.
     pub(super) fn problem(self) -> Problem {
         let end = match self.until {
-            Some(time) => to_millis(time),
+            Some(time) => format_timestamp_millis(time),
             None => "it is undrained".to_owned(),
         };
         Problem::warning("drain", "this host is drained")
             .because(format!("its instances get no traffic until {end}"))
             .fix("after the maintenance, run")
             .run("sidecar undrain --host")
-            .coded(Code::HostDrained)
+            .with_code(Code::HostDrained)
     }
 }
 
@@ -132,17 +132,17 @@ impl ActiveDrain {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct PendingReturn {
+struct PendingUndrain {
     /// When the first step (`Unknown`) ends; `None` outside that step.
     step_until: Option<Instant>,
     rounds: u8,
     pauses: Backoff,
 }
 
-const NEW_RETURN: PendingReturn = PendingReturn {
+const NEW_UNDRAIN: PendingUndrain = PendingUndrain {
     step_until: None,
     rounds: 0,
-    pauses: STEP_PAUSES,
+    pauses: UNDRAIN_STEP_BACKOFF,
 };
 
 /// All drains of this host.
@@ -150,7 +150,7 @@ const NEW_RETURN: PendingReturn = PendingReturn {
 pub(super) struct Drains {
     active: BTreeMap<InstanceKey, ActiveDrain>,
     host: Option<ActiveDrain>,
-    returns: BTreeMap<InstanceKey, PendingReturn>,
+    returns: BTreeMap<InstanceKey, PendingUndrain>,
     /// Set if no drains were stored by a previous run. Then records of the cluster with the status
     /// `Draining` restore them.
     restores_from_records: bool,
@@ -176,7 +176,7 @@ impl Drains {
             drains.start(key.clone(), drain.until, now);
             if let Some(drain) = drains.active.get_mut(&key) {
                 drain.unclaimed_until = Some(now.monotonic + UNCLAIMED_TIMEOUT);
-                drain.clock_settles_at = Some(now.monotonic + CLOCK_SETTLES_WITHIN);
+                drain.clock_settles_at = Some(now.monotonic + CLOCK_SETTLE_TIME);
             }
         }
         drains.changed = false;
@@ -230,7 +230,7 @@ impl Drains {
     /// Restores the stored drain of the whole host.
     pub(super) fn restore_host(&mut self, stored: Option<HostDrain>, now: Now) {
         self.host = stored.map(|drain| ActiveDrain {
-            clock_settles_at: Some(now.monotonic + CLOCK_SETTLES_WITHIN),
+            clock_settles_at: Some(now.monotonic + CLOCK_SETTLE_TIME),
             ..ActiveDrain::new(drain.until, now)
         });
     }
@@ -241,7 +241,7 @@ impl Drains {
     }
 
     /// Marks a restored drain's instance as found, possibly under a new name of this host.
-    pub(super) fn claim(&mut self, key: &InstanceKey) {
+    pub(super) fn mark_found(&mut self, key: &InstanceKey) {
         let mut unclaimed = self.active.extract_if(.., |(host, id), drain| {
             drain.unclaimed_until.is_some() && *id == key.1 && *host != key.0
         });
@@ -266,7 +266,7 @@ impl Drains {
         if self.active.remove(key).is_some() {
             self.changed = true;
         }
-        self.returns.insert(key.clone(), NEW_RETURN);
+        self.returns.insert(key.clone(), NEW_UNDRAIN);
     }
 
     /// Removes the drain of an instance that has gone.
@@ -279,25 +279,25 @@ impl Drains {
 
     /// Starts or repeats the two-step undrain (`Unknown`, then `Alive`). Returns `false` once all
     /// rounds are used up.
-    pub(super) fn step(&mut self, key: &InstanceKey, now: Now) -> bool {
-        let entry = self.returns.entry(key.clone()).or_insert(NEW_RETURN);
-        if entry.rounds >= ROUNDS_MAX {
+    pub(super) fn start_undrain_round(&mut self, key: &InstanceKey, now: Now) -> bool {
+        let entry = self.returns.entry(key.clone()).or_insert(NEW_UNDRAIN);
+        if entry.rounds >= UNDRAIN_ROUNDS_MAX {
             return false;
         }
         entry.rounds += 1;
-        entry.step_until = Some(now.monotonic + entry.pauses.next_pause());
+        entry.step_until = Some(now.monotonic + entry.pauses.next_delay());
         true
     }
 
     /// Whether an undrained instance is in the first step, in which it is announced as `Unknown`.
-    pub(super) fn in_step(&self, key: &InstanceKey) -> bool {
+    pub(super) fn is_in_first_undrain_step(&self, key: &InstanceKey) -> bool {
         let entry = self.returns.get(key);
         entry.is_some_and(|entry| entry.step_until.is_some())
     }
 
     /// Ends expired drains. Returns them, and the instances that are due for the second undrain
     /// step.
-    pub(super) fn due(&mut self, now: Now) -> (Vec<InstanceKey>, Vec<InstanceKey>) {
+    pub(super) fn take_due(&mut self, now: Now) -> (Vec<InstanceKey>, Vec<InstanceKey>) {
         let is_over = |drain: &ActiveDrain| {
             drain.remaining(now) == Some(Duration::ZERO)
                 || drain.unclaimed_until.is_some_and(|at| at <= now.monotonic)
@@ -320,7 +320,7 @@ impl Drains {
         (over, steps)
     }
 
-    /// Time of the next [`Drains::due`].
+    /// Time of the next [`Drains::take_due`].
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         let active = self.active.values().chain(&self.host);
         let active = active.flat_map(|drain| [drain.check_at, drain.unclaimed_until]);
@@ -330,7 +330,7 @@ impl Drains {
 
     /// Shifts drain end times after a clock jump, so that a ten-minute drain still lasts ten
     /// minutes. Restored end times are unchanged, as they are not based on that clock.
-    pub(super) fn time_moved(&mut self, moved: ClockOffset) {
+    pub(super) fn handle_clock_jump(&mut self, moved: ClockOffset) {
         for drain in self.active.values_mut().chain(&mut self.host) {
             if let (Some(until), None) = (&mut drain.until, drain.clock_settles_at) {
                 *until = moved.translate(*until);
@@ -366,9 +366,9 @@ mod tests {
         let mut next = Drains::new(Some(kept.clone()), now(200));
         assert_eq!(next.list(), kept);
         assert_eq!(next.take_changed(true), None, "nothing to write");
-        next.claim(&key("2"));
-        assert_eq!(next.due(now(699)), (vec![], vec![]));
-        assert_eq!(next.due(now(700)), (vec![key("2")], vec![]));
+        next.mark_found(&key("2"));
+        assert_eq!(next.take_due(now(699)), (vec![], vec![]));
+        assert_eq!(next.take_due(now(700)), (vec![key("2")], vec![]));
         assert!(next.take_changed(true).is_some());
     }
 
@@ -377,7 +377,7 @@ mod tests {
         let kept = stored("me", "1", Some(50));
         let mut drains = Drains::new(Some(vec![kept]), now(100));
         assert_eq!(drains.next_deadline(), Some(now(100).monotonic));
-        assert_eq!(drains.due(now(100)).0, [key("1")]);
+        assert_eq!(drains.take_due(now(100)).0, [key("1")]);
         // This drain has ended, so a record of the cluster does not restore it.
         drains.restore(&key("1"), now(101));
         assert!(!drains.has(&key("1")));
@@ -387,9 +387,9 @@ mod tests {
     fn unclaimed_drain_ends_after_an_hour() {
         let kept = vec![stored("me", "1", None), stored("me", "2", None)];
         let mut drains = Drains::new(Some(kept), now(100));
-        drains.claim(&key("2"));
+        drains.mark_found(&key("2"));
         assert_eq!(drains.next_deadline(), Some(now(3700).monotonic));
-        assert_eq!(drains.due(now(3700)).0, [key("1")]);
+        assert_eq!(drains.take_due(now(3700)).0, [key("1")]);
         assert_eq!(drains.next_deadline(), None);
         assert!(drains.has(&key("2")));
     }
@@ -405,7 +405,7 @@ mod tests {
             wall: now(8000).wall,
             monotonic: now(160).monotonic,
         };
-        assert_eq!(drains.due(woken).0, [key("1")]);
+        assert_eq!(drains.take_due(woken).0, [key("1")]);
     }
 
     #[test]
@@ -413,22 +413,25 @@ mod tests {
         let mut drains = Drains::new(None, now(0));
         drains.end(&key("1"));
         let mut waits = Vec::new();
-        while drains.step(&key("1"), now(0)) {
-            assert!(drains.in_step(&key("1")));
+        while drains.start_undrain_round(&key("1"), now(0)) {
+            assert!(drains.is_in_first_undrain_step(&key("1")));
             let wait = drains.next_deadline().unwrap() - now(0).monotonic;
             waits.push(wait.as_secs());
-            assert_eq!(drains.due(now(wait.as_secs())).1, [key("1")]);
+            assert_eq!(drains.take_due(now(wait.as_secs())).1, [key("1")]);
         }
         assert_eq!(waits, [1, 2, 4, 8, 16, 16]);
         drains.start(key("1"), None, now(0));
-        assert!(drains.step(&key("1"), now(0)), "another return");
+        assert!(
+            drains.start_undrain_round(&key("1"), now(0)),
+            "another return"
+        );
     }
 
     #[test]
     fn drain_survives_a_new_host_name() {
         let kept = stored("localhost", "1", None);
         let mut drains = Drains::new(Some(vec![kept]), now(100));
-        drains.claim(&key("1"));
+        drains.mark_found(&key("1"));
         assert!(drains.has(&key("1")));
         assert_eq!((drains.list().len(), drains.next_deadline()), (1, None));
     }
@@ -444,16 +447,16 @@ mod tests {
             let mut clock = crate::cluster_time::ClusterClock::default();
             clock.read(boot, 1);
             let mut drains = Drains::new(Some(vec![kept.clone()]), boot);
-            drains.claim(&key("1"));
-            assert_eq!(drains.due(boot).0, []);
-            drains.time_moved(clock.read(now(20_005), 1).moved.unwrap());
-            assert_eq!(drains.due(now(23_599)).0, []);
-            assert_eq!(drains.due(now(23_600)).0, [key("1")]);
+            drains.mark_found(&key("1"));
+            assert_eq!(drains.take_due(boot).0, []);
+            drains.handle_clock_jump(clock.read(now(20_005), 1).moved.unwrap());
+            assert_eq!(drains.take_due(now(23_599)).0, []);
+            assert_eq!(drains.take_due(now(23_600)).0, [key("1")]);
         }
         // The host was really off for hours.
         let mut drains = Drains::new(Some(vec![kept]), now(38_000));
-        assert_eq!(drains.due(now(38_119)).0, []);
+        assert_eq!(drains.take_due(now(38_119)).0, []);
         assert_eq!(drains.next_deadline(), Some(now(38_120).monotonic));
-        assert_eq!(drains.due(now(38_120)).0, [key("1")]);
+        assert_eq!(drains.take_due(now(38_120)).0, [key("1")]);
     }
 }

@@ -19,9 +19,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use memberlist::{ClusterId, Handle, Lost, Member, Membership};
+use memberlist::{ClusterId, Handle, LostMember, Member, Membership};
 use serde::{Deserialize, Serialize};
-use sys::files::state_file::{Kind, StateDirectory, StateFile, is_copied};
+use sys::files::state_file::{RetentionPolicy, StateDirectory, StateFile, is_from_other_host};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -33,8 +33,8 @@ const FILE: StateFile = StateFile {
     version: 1,
     // Fits 768 members with names of maximum length.
     bytes_max: 384 << 10,
-    kind: Kind::Plain,
-    loss: "the agent finds its cluster only by the seeds",
+    kind: RetentionPolicy::Plain,
+    loss_effect: "the agent finds its cluster only by the seeds",
 };
 /// Maximum number of live members in the file; the same limit applies separately to failed members
 /// and to those that left. Reaching any live or failed one is enough to find all others.
@@ -146,7 +146,7 @@ impl KnownMembers {
         let is_copy = stored
             .host
             .as_ref()
-            .is_some_and(|writer| is_copied(writer, name, *ip));
+            .is_some_and(|writer| is_from_other_host(writer, name, *ip));
         if is_copy || stored.cluster != own.cluster {
             return;
         }
@@ -189,23 +189,25 @@ impl KnownMembers {
     }
 
     /// Returns the members known to the previous agent, as lost members to reconnect to.
-    pub fn lost(&self) -> Vec<Lost> {
+    pub fn lost(&self) -> Vec<LostMember> {
         let now = unix_time();
         let members = self.written.members.iter().map(|entry| (entry, false));
         let left = self.written.left.iter().map(|entry| (entry, true));
-        let lost = members.chain(left).map(|((name, entry), has_left)| Lost {
-            name: name.clone(),
-            addr: entry.address,
-            failed: entry
-                .failed
-                .map(|at| now.saturating_sub(Duration::from_secs(at))),
-            has_left,
-        });
+        let lost = members
+            .chain(left)
+            .map(|((name, entry), has_left)| LostMember {
+                name: name.clone(),
+                addr: entry.address,
+                failed: entry
+                    .failed
+                    .map(|at| now.saturating_sub(Duration::from_secs(at))),
+                has_left,
+            });
         lost.collect()
     }
 
     /// Writes the members after each change, and a last time at `shutdown`.
-    pub async fn keep(
+    pub async fn persist_changes(
         mut self,
         state: StateDirectory,
         gossip: Handle,
@@ -219,7 +221,7 @@ impl KnownMembers {
                 .await
                 .is_some();
             let members = members_rx.borrow_and_update().clone();
-            if self.update(&members, gossip.lost().await) {
+            if self.update(&members, gossip.lost_members().await) {
                 state.save_json(FILE, &self.written).await;
             }
             // The next agent must know the identity, and that there are peers.
@@ -239,15 +241,16 @@ impl KnownMembers {
     }
 
     /// Updates the in-memory copy. Returns whether it changed and must be written.
-    pub fn update(&mut self, live: &[Member], lost: Vec<Lost>) -> bool {
+    pub fn update(&mut self, live: &[Member], lost: Vec<LostMember>) -> bool {
         // The stored members may not have been contacted yet.
         if live.len() <= 1 && lost.is_empty() && !self.is_same_host {
             return false;
         }
         let before = self.written.clone();
         let now = unix_time();
-        let (left, failed): (Vec<Lost>, _) = lost.into_iter().partition(|member| member.has_left);
-        let entries = |lost: Vec<Lost>, before: &BTreeMap<String, MemberEntry>| {
+        let (left, failed): (Vec<LostMember>, _) =
+            lost.into_iter().partition(|member| member.has_left);
+        let entries = |lost: Vec<LostMember>, before: &BTreeMap<String, MemberEntry>| {
             let entries = lost.into_iter().take(MEMBERS_MAX).map(|lost| {
                 // Keep the stored time: a recomputed one could differ by a second each time.
                 let before = before.get(&lost.name).and_then(|member| member.failed);
@@ -310,8 +313,8 @@ mod tests {
         FILE.write(directory, &content, None).unwrap();
     }
 
-    fn lost(name: &str, failed: Option<u64>) -> Lost {
-        Lost {
+    fn lost(name: &str, failed: Option<u64>) -> LostMember {
+        LostMember {
             name: name.to_owned(),
             addr: "10.0.0.2:7946".parse().unwrap(),
             failed: failed.map(Duration::from_secs),
@@ -338,7 +341,7 @@ mod tests {
     fn members_that_left_are_kept_apart() {
         let directory = tempfile::tempdir().unwrap();
         let mut stored = load(&directory, "one");
-        let left = Lost {
+        let left = LostMember {
             has_left: true,
             ..lost("b", Some(100))
         };
@@ -417,7 +420,7 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::released::assert_state_survives(FILE, |directory| {
+        sys::release_fixtures::assert_state_survives(FILE, |directory| {
             FILE.encode(&directory.load_json::<MembersFile>(FILE).unwrap())
         });
     }

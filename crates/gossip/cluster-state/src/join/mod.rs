@@ -19,7 +19,7 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use self::seeds::{LineSource, Seed, SeedError, SeedErrorKind, Seeds};
+use self::seeds::{JoinLineSource, Seed, SeedError, SeedErrorKind, Seeds};
 use crate::status::{ClusterStatus, SeedStatus};
 use net::{bind_address, resolver::Resolver};
 use sys::backoff::Backoff;
@@ -30,17 +30,17 @@ const RETRY_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL_ALONE_MAX: Duration = Duration::from_secs(10);
 /// Maximum retry delay while there are other members and only some seeds are missing.
 pub const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// Backoff between join attempts; see [`next_pause`].
+/// Backoff between join attempts; see [`next_retry_delay`].
 pub const BACKOFF: Backoff = Backoff::new(RETRY_INTERVAL_MIN, RETRY_INTERVAL_MAX);
 
 /// Returns the delay before the next attempt. `is_complete` means that all seeds are joined.
-pub fn next_pause(backoff: &mut Backoff, is_complete: bool, is_alone: bool) -> Duration {
+pub fn next_retry_delay(backoff: &mut Backoff, is_complete: bool, is_alone: bool) -> Duration {
     if is_complete {
         *backoff = Backoff::new(RETRY_INTERVAL_MAX, RETRY_INTERVAL_MAX);
     }
     match is_alone {
-        true => backoff.next_pause_up_to(RETRY_INTERVAL_ALONE_MAX),
-        false => backoff.next_pause(),
+        true => backoff.next_delay_up_to(RETRY_INTERVAL_ALONE_MAX),
+        false => backoff.next_delay(),
     }
 }
 
@@ -55,12 +55,12 @@ pub trait KeyRenewal: Send + Sync {
     fn is_expelled(&self) -> bool;
 
     /// Asks these seeds for keys.
-    fn renew(&self, seeds: Vec<SocketAddr>) -> BoxFuture<'_, Renewal>;
+    fn renew(&self, seeds: Vec<SocketAddr>) -> BoxFuture<'_, RenewalOutcome>;
 }
 
 /// Result of [`KeyRenewal::renew`].
 #[derive(Debug)]
-pub enum Renewal {
+pub enum RenewalOutcome {
     /// This host has newer keys, so the seeds may accept it now.
     Renewed,
     /// The keys are unchanged. These per-seed errors are more specific than the gossip errors.
@@ -108,7 +108,7 @@ impl fmt::Debug for Joiner {
 struct AddressAliases(BTreeMap<SocketAddr, BTreeSet<String>>);
 
 impl AddressAliases {
-    fn note(&mut self, address: SocketAddr, members: &[Member]) {
+    fn record(&mut self, address: SocketAddr, members: &[Member]) {
         let names = members.iter().map(|member| member.name.clone());
         self.0.insert(address, names.collect());
     }
@@ -179,8 +179,8 @@ impl Joiner {
             && !refused.is_empty()
         {
             match keys.renew(refused).await {
-                Renewal::Renewed => outcome = self.gossip.join(seeds).await,
-                Renewal::Unchanged(of_keys) => reasons = of_keys,
+                RenewalOutcome::Renewed => outcome = self.gossip.join(seeds).await,
+                RenewalOutcome::Unchanged(of_keys) => reasons = of_keys,
             }
         }
         outcome
@@ -199,7 +199,7 @@ impl Joiner {
         self.attempt().await;
         first_attempt().await;
         let mut backoff = BACKOFF;
-        let mut pause = backoff.next_pause();
+        let mut pause = backoff.next_delay();
         while !self.seeds.list.is_empty() {
             let jitter = 0.8 + 0.4 * rand::rng().random::<f64>();
             let due = Instant::now() + pause.mul_f64(jitter);
@@ -220,7 +220,7 @@ impl Joiner {
             }
             let complete = self.attempt().await;
             let alone = self.gossip.members().len() <= 1;
-            pause = next_pause(&mut backoff, complete, alone);
+            pause = next_retry_delay(&mut backoff, complete, alone);
         }
     }
 
@@ -252,14 +252,18 @@ impl Joiner {
         // another cluster.
         if seed_errors.is_empty() || !addresses.is_empty() {
             let own = SocketAddr::new(*self.advertise_rx.borrow(), self.gossip.local_addr().port());
-            let seeds = addresses
-                .keys()
-                .map(|seed| if self.is_own(*seed) { own } else { *seed });
+            let seeds = addresses.keys().map(|seed| {
+                if self.is_own_address(*seed) {
+                    own
+                } else {
+                    *seed
+                }
+            });
             self.gossip.set_seeds(seeds.collect()).await;
         }
         let (own, others) = addresses
             .into_iter()
-            .partition(|(address, _)| self.is_own(*address));
+            .partition(|(address, _)| self.is_own_address(*address));
         addresses = others;
         self.own = BTreeMap::into_values(own).collect();
         self.own
@@ -283,14 +287,14 @@ impl Joiner {
             for (address, error) in errors {
                 if let Some(seed) = addresses.remove(&address) {
                     self.refusing
-                        .extend(error.kind.is_refusal().then(|| seed.clone()));
+                        .extend(error.kind.is_rejection().then(|| seed.clone()));
                     let problem = self.seeds.problem(&seed, error.kind, error.reason);
                     failures.insert(seed, problem);
                 }
             }
             let members = self.gossip.members();
             for (address, seed) in addresses {
-                self.aliases.note(address, &members);
+                self.aliases.record(address, &members);
                 reached.insert(seed);
             }
             failures.retain(|seed, _| !reached.contains(seed));
@@ -307,7 +311,7 @@ impl Joiner {
 
     /// Whether this host has no address at which these seeds could reach it.
     fn has_no_address(&self, seeds: &BTreeMap<SocketAddr, Seed>) -> bool {
-        let is_remote = |seed: &SocketAddr| !seed.ip().is_loopback() && !self.is_own(*seed);
+        let is_remote = |seed: &SocketAddr| !seed.ip().is_loopback() && !self.is_own_address(*seed);
         self.advertise_rx.borrow().is_loopback()
             && self.gossip.local_addr().ip().is_unspecified()
             && seeds.keys().any(is_remote)
@@ -320,7 +324,7 @@ impl Joiner {
     /// Publishes each seed's status and problem. Once one seed is joined, the others' problems
     /// become warnings. This host counts as a joined seed only if it has peers.
     async fn publish_status(&mut self) {
-        let has_lost_members = !self.gossip.lost().await.is_empty();
+        let has_lost_members = !self.gossip.lost_members().await.is_empty();
         let seeds = self.seeds.list.iter().map(|seed| {
             let problem = self.seed_errors.get(seed);
             if problem.is_none() {
@@ -341,11 +345,11 @@ impl Joiner {
         let has_joined = (self.joined.iter()).any(|seed| has_peers || !self.own.contains(seed));
         // The seeds in a stored join line were members when it was created, and nobody keeps them
         // up to date.
-        let needs_seeds = !has_peers || self.seeds.line != Some(LineSource::Stored);
+        let needs_seeds = !has_peers || self.seeds.line != Some(JoinLineSource::Stored);
         let problems = self.seed_errors.values().filter(|_| needs_seeds).cloned();
         let problems = problems.map(|problem| {
             if has_joined {
-                problem.demoted()
+                problem.into_warning()
             } else {
                 problem
             }
@@ -357,11 +361,11 @@ impl Joiner {
         let is_alone =
             !has_peers && !self.own.is_empty() && self.has_only_own_seeds() && !is_expelled;
         self.reporter
-            .set(problems.chain(is_alone.then(|| self.seeds.alone(has_lost_members))));
+            .set(problems.chain(is_alone.then(|| self.seeds.alone_problem(has_lost_members))));
     }
 
-    fn is_own(&self, address: SocketAddr) -> bool {
-        is_own(
+    fn is_own_address(&self, address: SocketAddr) -> bool {
+        is_own_address(
             address,
             *self.advertise_rx.borrow(),
             self.gossip.local_addr(),
@@ -397,7 +401,7 @@ pub async fn resolve(
 
 /// Whether an agent whose gossip is `bound` to an address listens at `address`. If it is bound to all addresses, this applies to
 /// each address of this host, including 127.0.0.1 and those of its name in `/etc/hosts`.
-pub fn is_own(address: SocketAddr, advertised: IpAddr, bound: SocketAddr) -> bool {
+pub fn is_own_address(address: SocketAddr, advertised: IpAddr, bound: SocketAddr) -> bool {
     address == SocketAddr::new(advertised, bound.port())
         || address == bound
         || (bound.ip().is_unspecified()
@@ -422,11 +426,11 @@ mod tests {
         let three = members(&["a", "bb", "ccc"]);
         assert!(!aliases.is_member(second, &three));
         assert!(aliases.is_member(three[1].addr, &three));
-        aliases.note(second, &three);
+        aliases.record(second, &three);
         assert!(aliases.is_member(second, &three));
         assert!(aliases.is_member(second, &members(&["a", "bb", "ccc", "dddd"])));
         assert!(!aliases.is_member(second, &members(&["a", "bb"])));
-        aliases.note(second, &members(&["a"]));
+        aliases.record(second, &members(&["a"]));
         assert!(!aliases.is_member(second, &members(&["a"])), "alone");
     }
 }

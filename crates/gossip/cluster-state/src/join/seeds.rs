@@ -3,7 +3,7 @@
 use std::fmt;
 
 use memberlist::{JoinError, JoinErrorKind};
-use problem::{Problem, shell_word};
+use problem::{Problem, shell_quote};
 
 /// The default ports of gossip and of the API.
 const GOSSIP_PORT: u16 = 7946;
@@ -51,7 +51,7 @@ impl SeedErrorKind {
     pub const UNREACHABLE: Self = Self::Gossip(JoinErrorKind::Unreachable);
 
     /// Whether the seed responded but rejected this host.
-    pub(crate) fn is_refusal(self) -> bool {
+    pub(crate) fn is_rejection(self) -> bool {
         use JoinErrorKind::*;
         match self {
             Self::Uninvited | Self::OtherSettings => true,
@@ -71,14 +71,14 @@ impl SeedErrorKind {
 
 /// The source of a host's join line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LineSource {
+pub enum JoinLineSource {
     /// `SIDECAR_JOIN`.
     Setting,
     /// The state directory.
     Stored,
 }
 
-impl LineSource {
+impl JoinLineSource {
     /// Returns instructions for applying a newly printed join line, for use in a remedy.
     pub fn how_to_replace(self) -> &'static str {
         match self {
@@ -113,7 +113,7 @@ pub struct Seeds {
     /// The configured seeds.
     pub list: Vec<Seed>,
     /// Set if this host uses a join line, so that remedies refer to it.
-    pub line: Option<LineSource>,
+    pub line: Option<JoinLineSource>,
     /// Name of the cluster.
     pub cluster_name: String,
     /// Gossip port of this host.
@@ -148,7 +148,10 @@ impl Seeds {
             ),
             None => ("SIDECAR_SEEDS", "correct SIDECAR_SEEDS"),
         };
-        let replace = self.line.unwrap_or(LineSource::Setting).how_to_replace();
+        let replace = self
+            .line
+            .unwrap_or(JoinLineSource::Setting)
+            .how_to_replace();
         match kind {
             _ if self.has_api_port(seed) && self.line.is_none() => problem
                 .fix(format!(
@@ -158,7 +161,7 @@ impl Seeds {
                 .run(self.without_api_ports()),
             Unresolved => problem
                 .fix(format!("{correct}, or add the name to DNS; to test the lookup"))
-                .run(format!("getent hosts {}", shell_word(host))),
+                .run(format!("getent hosts {}", shell_quote(host))),
             Gossip(Unreachable | Timeout) => problem.fix(format!(
                 "start an agent on {host}, {correct}, or open the firewall \
                  for TCP and UDP port {port}"
@@ -209,7 +212,7 @@ impl Seeds {
 
     /// Returns the problem of a host without peers whose only seed is itself. `has_lost_members` is
     /// set if it once had peers.
-    pub(crate) fn alone(&self, has_lost_members: bool) -> Problem {
+    pub(crate) fn alone_problem(&self, has_lost_members: bool) -> Problem {
         let problem = Problem::failed("seeds", "this host is alone");
         if has_lost_members {
             return problem
@@ -247,7 +250,7 @@ impl Seeds {
         });
         format!(
             "SIDECAR_SEEDS={}",
-            shell_word(&seeds.collect::<Vec<_>>().join(","))
+            shell_quote(&seeds.collect::<Vec<_>>().join(","))
         )
     }
 }
@@ -256,7 +259,7 @@ impl Seeds {
 mod tests {
     use super::*;
 
-    fn seeds(line: Option<LineSource>) -> Seeds {
+    fn seeds(line: Option<JoinLineSource>) -> Seeds {
         let seed = |host: &str, port| Seed {
             host: host.to_owned(),
             port,
@@ -283,7 +286,7 @@ mod tests {
 
     #[test]
     fn join_line_remedies_name_no_seeds_or_keys() {
-        let seeds = seeds(Some(LineSource::Setting));
+        let seeds = seeds(Some(JoinLineSource::Setting));
         let kinds = [
             SeedErrorKind::Unresolved,
             SeedErrorKind::UNREACHABLE,
@@ -292,7 +295,7 @@ mod tests {
             SeedErrorKind::Gossip(JoinErrorKind::Encryption),
         ];
         let problems = kinds.map(|kind| seeds.problem(&seeds.list[0], kind, ""));
-        for problem in problems.into_iter().chain([seeds.alone(false)]) {
+        for problem in problems.into_iter().chain([seeds.alone_problem(false)]) {
             let message = problem.to_string();
             assert!(message.contains("sidecar invite"), "{message}");
             assert!(

@@ -8,9 +8,9 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 /// Seconds without a renewal after which a lock expires.
-const SILENCE_MAX: u32 = 30;
+const EXPIRY_SECONDS: u32 = 30;
 /// Seconds without a renewal after which the holder's machine is probed.
-const SILENCE_PROBED: u32 = 3;
+const PROBE_AFTER_SECONDS: u32 = 3;
 /// Maximum number of locks, and maximum length of the name of a job or a host.
 const LOCKS_MAX: usize = 1024;
 const NAME_BYTES_MAX: usize = 512;
@@ -18,7 +18,7 @@ const NAME_BYTES_MAX: usize = 512;
 /// A lock request from a host to a grantor. Its JSON key distinguishes it from other peer queries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum LockQuestion {
+pub enum GrantorRequest {
     /// Takes or renews the lock, for the host with this gossip address.
     Lock {
         job: String,
@@ -31,14 +31,14 @@ pub enum LockQuestion {
 
 /// Response to a lock or unlock request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LockAnswer {
+pub struct GrantorResponse {
     /// The host that has the lock now.
     pub holder: Option<String>,
 }
 
 /// The locks that this host has granted. Its serialised form is the file format.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Table {
+pub struct GrantTable {
     /// The granted locks, by job name.
     locks: BTreeMap<String, Lock>,
 }
@@ -55,16 +55,17 @@ struct Lock {
     silent_seconds: u32,
 }
 
-impl Table {
+impl GrantTable {
     /// Applies a request and returns the response; `None` if the request exceeds the limits.
-    pub(super) fn answer(&mut self, question: &LockQuestion) -> Option<LockAnswer> {
-        let (LockQuestion::Lock { job, host, .. } | LockQuestion::Unlock { job, host }) = question;
+    pub(super) fn apply_request(&mut self, question: &GrantorRequest) -> Option<GrantorResponse> {
+        let (GrantorRequest::Lock { job, host, .. } | GrantorRequest::Unlock { job, host }) =
+            question;
         let is_of_other = self.locks.get(job).is_some_and(|lock| lock.holder != *host);
         match question {
             _ if is_of_other => {}
-            LockQuestion::Lock { address, .. } => {
+            GrantorRequest::Lock { address, .. } => {
                 let has_room = self.locks.len() < LOCKS_MAX || self.locks.contains_key(job);
-                if !(has_room && is_name(job) && is_name(host)) {
+                if !(has_room && is_valid_name(job) && is_valid_name(host)) {
                     return None;
                 }
                 let lock = Lock {
@@ -74,10 +75,10 @@ impl Table {
                 };
                 self.locks.insert(job.clone(), lock);
             }
-            LockQuestion::Unlock { .. } => drop(self.locks.remove(job)),
+            GrantorRequest::Unlock { .. } => drop(self.locks.remove(job)),
         }
         let holder = self.locks.get(job).map(|lock| lock.holder.clone());
-        Some(LockAnswer { holder })
+        Some(GrantorResponse { holder })
     }
 
     /// Number of locks. A lock never changes holder in a single step, so every change that must be
@@ -89,7 +90,7 @@ impl Table {
     /// The holders that have stopped renewing a lock, with their addresses.
     pub(super) fn silent_holders(&self) -> BTreeMap<String, SocketAddr> {
         let locks = self.locks.values();
-        let silent = locks.filter(|lock| lock.silent_seconds >= SILENCE_PROBED);
+        let silent = locks.filter(|lock| lock.silent_seconds >= PROBE_AFTER_SECONDS);
         silent
             .map(|lock| (lock.holder.clone(), lock.address))
             .collect()
@@ -101,10 +102,10 @@ impl Table {
         let mut ended = Vec::new();
         self.locks.retain(|job, lock| {
             lock.silent_seconds = match without_agent.contains(&lock.holder) {
-                true => SILENCE_PROBED,
+                true => PROBE_AFTER_SECONDS,
                 false => lock.silent_seconds + 1,
             };
-            let has_ended = lock.silent_seconds > SILENCE_MAX;
+            let has_ended = lock.silent_seconds > EXPIRY_SECONDS;
             if has_ended {
                 ended.push((job.clone(), lock.holder.clone()));
             }
@@ -114,7 +115,7 @@ impl Table {
     }
 }
 
-fn is_name(text: &str) -> bool {
+fn is_valid_name(text: &str) -> bool {
     text.len() <= NAME_BYTES_MAX && !text.contains(char::is_control)
 }
 
@@ -122,37 +123,37 @@ fn is_name(text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn lock(table: &mut Table, job: &str, host: &str) -> Option<String> {
+    fn lock(table: &mut GrantTable, job: &str, host: &str) -> Option<String> {
         let (job, host) = (job.to_owned(), host.to_owned());
         let address = SocketAddr::from(([10, 0, 0, 1], 7946));
         table
-            .answer(&LockQuestion::Lock { job, host, address })?
+            .apply_request(&GrantorRequest::Lock { job, host, address })?
             .holder
     }
 
-    fn pass(table: &mut Table, seconds: u32, without_agent: &[&str]) -> usize {
+    fn pass(table: &mut GrantTable, seconds: u32, without_agent: &[&str]) -> usize {
         let hosts = without_agent.iter().map(ToString::to_string).collect();
         (0..seconds).map(|_| table.tick(&hosts).len()).sum()
     }
 
     #[test]
     fn each_job_has_one_holder_which_alone_releases_it() {
-        let mut table = Table::default();
+        let mut table = GrantTable::default();
         assert_eq!(lock(&mut table, "migrate", "a").unwrap(), "a");
         assert_eq!(lock(&mut table, "seed", "b").unwrap(), "b");
         for (releasing, holder) in [("b", "a"), ("a", "b")] {
             let (job, host) = ("migrate".to_owned(), releasing.to_owned());
-            table.answer(&LockQuestion::Unlock { job, host });
+            table.apply_request(&GrantorRequest::Unlock { job, host });
             assert_eq!(lock(&mut table, "migrate", "b").unwrap(), holder);
         }
     }
 
     #[test]
     fn lock_ends_without_renewals_of_its_holder() {
-        let mut table = Table::default();
+        let mut table = GrantTable::default();
         for _ in 0..3 {
             lock(&mut table, "migrate", "a");
-            assert_eq!(pass(&mut table, SILENCE_MAX, &[]), 0);
+            assert_eq!(pass(&mut table, EXPIRY_SECONDS, &[]), 0);
         }
         assert_eq!(lock(&mut table, "migrate", "b").unwrap(), "a");
         assert_eq!(pass(&mut table, 1, &[]), 1);
@@ -161,28 +162,31 @@ mod tests {
 
     #[test]
     fn host_without_its_agent_keeps_the_lock_and_has_time_to_renew_it() {
-        let mut table = Table::default();
+        let mut table = GrantTable::default();
         lock(&mut table, "migrate", "a");
         assert!(table.silent_holders().is_empty());
-        assert_eq!(pass(&mut table, 10 * SILENCE_MAX, &["a"]), 0);
+        assert_eq!(pass(&mut table, 10 * EXPIRY_SECONDS, &["a"]), 0);
         assert!(table.silent_holders().contains_key("a"));
-        assert_eq!(pass(&mut table, SILENCE_MAX - SILENCE_PROBED, &[]), 0);
+        assert_eq!(
+            pass(&mut table, EXPIRY_SECONDS - PROBE_AFTER_SECONDS, &[]),
+            0
+        );
         assert_eq!(pass(&mut table, 1, &[]), 1);
     }
 
     #[test]
     fn stored_table_and_questions_keep_their_format() {
         let stored = r#"{"locks":{"shop/migrate":{"holder":"a","address":"10.0.0.1:7946"}}}"#;
-        let mut table: Table = serde_json::from_str(stored).unwrap();
+        let mut table: GrantTable = serde_json::from_str(stored).unwrap();
         let question = r#"{"lock":{"job":"shop/migrate","host":"b","address":"10.0.0.2:7946"}}"#;
-        let answer = table.answer(&serde_json::from_str(question).unwrap());
+        let answer = table.apply_request(&serde_json::from_str(question).unwrap());
         assert_eq!(serde_json::to_string(&answer).unwrap(), r#"{"holder":"a"}"#);
         assert_eq!(serde_json::to_string(&table).unwrap(), stored);
     }
 
     #[test]
     fn table_is_bounded_and_still_renews() {
-        let mut table = Table::default();
+        let mut table = GrantTable::default();
         assert_eq!(lock(&mut table, "job", "a\n"), None);
         assert_eq!(lock(&mut table, &"j".repeat(NAME_BYTES_MAX + 1), "a"), None);
         for job in 0..=LOCKS_MAX {

@@ -19,24 +19,24 @@ use catalog::Snapshot;
 use memberlist::{Member, NodeState};
 use tracing::warn;
 
-use super::grant_table::{LockAnswer, LockQuestion, Table};
+use super::grant_table::{GrantTable, GrantorRequest, GrantorResponse};
 
-/// Interval of [`Table::tick`], and the timeout of a probe.
-pub(super) const SECOND: Duration = Duration::from_secs(1);
+/// Interval of [`GrantTable::tick`], and the timeout of a probe.
+pub(super) const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An action that [`Granting`] asks its driver to perform.
+/// An action that [`GrantorMachine`] asks its driver to perform.
 #[derive(Debug)]
 pub enum Action {
-    /// Write [`Granting::table`] to disk before sending any response.
+    /// Write [`GrantorMachine::table`] to disk before sending any response.
     Store,
-    /// Test whether the machine of this holder is up, and pass the result to [`Granting::handle_probe`].
+    /// Test whether the machine of this holder is up, and pass the result to [`GrantorMachine::handle_probe`].
     Probe(String, SocketAddr),
 }
 
 /// State machine that grants locks and expires them.
 #[derive(Debug)]
-pub struct Granting {
-    table: Table,
+pub struct GrantorMachine {
+    table: GrantTable,
     /// End of the current second; `None` while idle.
     tick_at: Option<Instant>,
     outstanding_probes: usize,
@@ -45,9 +45,9 @@ pub struct Granting {
     actions: VecDeque<Action>,
 }
 
-impl Granting {
+impl GrantorMachine {
     /// Starts with the table of the previous agent.
-    pub fn new(table: Table, now: Instant) -> Self {
+    pub fn new(table: GrantTable, now: Instant) -> Self {
         Self {
             table,
             tick_at: Some(now),
@@ -58,7 +58,7 @@ impl Granting {
     }
 
     /// The granted locks.
-    pub fn table(&self) -> &Table {
+    pub fn table(&self) -> &GrantTable {
         &self.table
     }
 
@@ -67,18 +67,22 @@ impl Granting {
         self.actions.pop_front()
     }
 
-    /// Time of the next call to [`Granting::handle_timeout`].
+    /// Time of the next call to [`GrantorMachine::handle_timeout`].
     pub fn poll_timeout(&self) -> Option<Instant> {
         self.tick_at.filter(|_| self.outstanding_probes == 0)
     }
 
     /// Handles a lock request and returns the response; `None` if the request exceeds the limits.
-    pub fn handle_question(&mut self, question: &LockQuestion, now: Instant) -> Option<LockAnswer> {
+    pub fn handle_request(
+        &mut self,
+        question: &GrantorRequest,
+        now: Instant,
+    ) -> Option<GrantorResponse> {
         let earlier = self.table.len();
-        let answer = self.table.answer(question);
+        let answer = self.table.apply_request(question);
         if self.table.len() != earlier {
             self.actions.push_back(Action::Store);
-            self.tick_at.get_or_insert(now + SECOND);
+            self.tick_at.get_or_insert(now + TICK_INTERVAL);
         }
         answer
     }
@@ -95,7 +99,7 @@ impl Granting {
         for (job, holder) in ended {
             warn!(job, holder, "a lock expired: its host no longer renews it");
         }
-        self.tick_at = (self.table.len() > 0).then(|| now + SECOND);
+        self.tick_at = (self.table.len() > 0).then(|| now + TICK_INTERVAL);
         for (host, address) in self.table.silent_holders() {
             if has_lost_agent(&host, address, members, catalog) {
                 self.outstanding_probes += 1;

@@ -1,4 +1,4 @@
-//! Performs the I/O for [`Granting`]: stores the lock table, reads the clock, and probes holders'
+//! Performs the I/O for [`GrantorMachine`]: stores the lock table, reads the clock, and probes holders'
 //! machines.
 
 use std::{
@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use memberlist::Handle;
 use routes::View;
 use sys::{
-    files::state_file::{Kind, StateDirectory, StateFile},
+    files::state_file::{RetentionPolicy, StateDirectory, StateFile},
     lock,
     task::blocking,
 };
@@ -22,23 +22,23 @@ use tokio::{
 };
 
 use super::{
-    grant_table::{LockAnswer, LockQuestion},
-    granting::{Action, Granting, SECOND},
+    grant_table::{GrantorRequest, GrantorResponse},
+    granting::{Action, GrantorMachine, TICK_INTERVAL},
 };
 
 pub(super) const FILE: StateFile = StateFile {
     name: "locks.json",
     version: 1,
     bytes_max: 4 << 20,
-    kind: Kind::Current,
-    loss: "this host knows the locks of running jobs only once their hosts renew them",
+    kind: RetentionPolicy::MustBeFresh,
+    loss_effect: "this host knows the locks of running jobs only once their hosts renew them",
 };
 
 /// The locks that this host grants. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Grantor {
     /// Locked while the file is written, so it is only used from blocking threads.
-    granting: Arc<Mutex<Granting>>,
+    granting: Arc<Mutex<GrantorMachine>>,
     directory: StateDirectory,
     changed: Arc<Notify>,
 }
@@ -48,17 +48,17 @@ impl Grantor {
     pub fn load(directory: StateDirectory) -> Self {
         let table = directory.load_json(FILE).unwrap_or_default();
         Self {
-            granting: Arc::new(Mutex::new(Granting::new(table, Instant::now()))),
+            granting: Arc::new(Mutex::new(GrantorMachine::new(table, Instant::now()))),
             directory,
             changed: Arc::default(),
         }
     }
 
     /// Responds to a lock request from any agent; `None` if the request exceeds the limits. Blocks.
-    pub fn answer(&self, question: &LockQuestion) -> Option<LockAnswer> {
+    pub fn respond(&self, question: &GrantorRequest) -> Option<GrantorResponse> {
         let mut granting = lock(&self.granting);
-        let answer = granting.handle_question(question, Instant::now());
-        self.execute(&mut granting);
+        let answer = granting.handle_request(question, Instant::now());
+        self.run_actions(&mut granting);
         answer
     }
 
@@ -75,7 +75,7 @@ impl Grantor {
                     granting.handle_probe(host, is_up);
                 }
                 granting.handle_timeout(&members, &catalog, Instant::now());
-                let probes = grantor.execute(&mut granting);
+                let probes = grantor.run_actions(&mut granting);
                 (probes, granting.poll_timeout())
             };
             let (probes, due) = blocking(step).await;
@@ -93,7 +93,7 @@ impl Grantor {
 
     /// Runs the pending actions: stores changes, and returns the probes to run. Only a timeout
     /// produces probes. Blocks.
-    fn execute(&self, granting: &mut Granting) -> Vec<(String, SocketAddr)> {
+    fn run_actions(&self, granting: &mut GrantorMachine) -> Vec<(String, SocketAddr)> {
         let mut probes = Vec::new();
         while let Some(action) = granting.poll() {
             match action {
@@ -113,7 +113,7 @@ impl Grantor {
 /// Whether the machine accepts or actively refuses a connection. Gossip cannot tell a dead host
 /// from one whose job and proxy keep running without the agent.
 async fn is_machine_up(gossip: &Handle, address: SocketAddr) -> bool {
-    match timeout(SECOND, gossip.connect(address)).await {
+    match timeout(TICK_INTERVAL, gossip.connect(address)).await {
         Ok(Ok(_)) => true,
         Ok(Err(error)) => error.kind() == ErrorKind::ConnectionRefused,
         Err(_) => false,
@@ -126,11 +126,11 @@ mod tests {
 
     #[test]
     fn files_and_messages_of_released_versions_are_read_and_written() {
-        use sys::released::{assert_messages_survive, assert_state_survives, gossip};
+        use sys::release_fixtures::{assert_messages_survive, assert_state_survives, gossip};
         assert_state_survives(FILE, |directory| {
             FILE.encode(lock(&Grantor::load(directory.clone()).granting).table())
         });
-        assert_messages_survive::<LockQuestion>(gossip("lock-question"));
-        assert_messages_survive::<LockAnswer>(gossip("lock-answer"));
+        assert_messages_survive::<GrantorRequest>(gossip("lock-question"));
+        assert_messages_survive::<GrantorResponse>(gossip("lock-answer"));
     }
 }

@@ -7,24 +7,24 @@ use discovery::docker::jobs::Job;
 
 /// How long Compose has to start a job after the grant. It normally needs a second, unless it was
 /// cancelled.
-pub(super) const START_WITHIN: Duration = Duration::from_secs(30);
+pub(super) const JOB_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a deploy lock lasts without a renewal, for example after `sidecar deploy` was killed.
-const TURN_TTL: Duration = Duration::from_secs(15);
+const DEPLOY_LOCK_TTL: Duration = Duration::from_secs(15);
 
 /// Tracks the job starts, or the deploy, for which the lock was granted.
 #[derive(Debug, Default)]
-pub(super) struct Demand {
+pub(super) struct LockDemand {
     /// The value that [`Job::starts`] will have after the last granted start.
     starts_due: u64,
     /// Deadline for the granted starts.
     start_by: Option<Instant>,
     /// Expiry of a deploy lock, which has no container to watch.
-    turn_until: Option<Instant>,
+    deploy_lock_until: Option<Instant>,
 }
 
 /// State of a job on this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum JobPhase {
     /// The lock is granted, but the job has not started yet.
     Starting,
     /// The job is running, with or without the lock.
@@ -35,32 +35,32 @@ pub(super) enum Phase {
     Idle,
 }
 
-impl Demand {
+impl LockDemand {
     /// Records a grant. Each grant covers one start, since several commands may run the job at
     /// once.
     pub(super) fn grant(&mut self, job: &Job, now: Instant) {
         let is_awaited = self.start_by.is_some_and(|end| now < end);
         let earlier = if is_awaited { self.starts_due } else { 0 };
         self.starts_due = earlier.max(job.starts) + 1;
-        self.start_by = Some(now + START_WITHIN);
+        self.start_by = Some(now + JOB_START_TIMEOUT);
     }
 
     /// Records the grant or renewal of a deploy lock.
-    pub(super) fn grant_turn(&mut self, now: Instant) {
-        self.turn_until = Some(now + TURN_TTL);
+    pub(super) fn grant_deploy_lock(&mut self, now: Instant) {
+        self.deploy_lock_until = Some(now + DEPLOY_LOCK_TTL);
     }
 
-    pub(super) fn end_turn(&mut self) {
-        self.turn_until = None;
+    pub(super) fn release_deploy_lock(&mut self) {
+        self.deploy_lock_until = None;
     }
 
-    pub(super) fn phase(&self, job: &Job, now: Instant) -> Phase {
-        let has_turn = self.turn_until.is_some_and(|end| now < end);
+    pub(super) fn phase(&self, job: &Job, now: Instant) -> JobPhase {
+        let has_turn = self.deploy_lock_until.is_some_and(|end| now < end);
         match self.start_by.filter(|_| job.starts < self.starts_due) {
-            _ if job.is_running || has_turn => Phase::Running,
-            Some(end) if now < end => Phase::Starting,
-            Some(_) => Phase::Abandoned,
-            None => Phase::Idle,
+            _ if job.is_running || has_turn => JobPhase::Running,
+            Some(end) if now < end => JobPhase::Starting,
+            Some(_) => JobPhase::Abandoned,
+            None => JobPhase::Idle,
         }
     }
 }
@@ -79,48 +79,51 @@ mod tests {
 
     #[test]
     fn lock_is_needed_from_the_grant_to_the_end_of_the_job() {
-        let (mut demand, now) = (Demand::default(), Instant::now());
+        let (mut demand, now) = (LockDemand::default(), Instant::now());
         demand.grant(&job(4, false), now);
-        assert_eq!(demand.phase(&job(4, false), now), Phase::Starting);
-        let much_later = now + 1000 * START_WITHIN;
-        assert_eq!(demand.phase(&job(5, true), much_later), Phase::Running);
-        assert_eq!(demand.phase(&job(5, false), now), Phase::Idle);
+        assert_eq!(demand.phase(&job(4, false), now), JobPhase::Starting);
+        let much_later = now + 1000 * JOB_START_TIMEOUT;
+        assert_eq!(demand.phase(&job(5, true), much_later), JobPhase::Running);
+        assert_eq!(demand.phase(&job(5, false), now), JobPhase::Idle);
     }
 
     #[test]
     fn start_that_never_came_does_not_prolong_a_later_grant() {
-        let (mut demand, now) = (Demand::default(), Instant::now());
+        let (mut demand, now) = (LockDemand::default(), Instant::now());
         demand.grant(&job(0, false), now);
-        let later = now + START_WITHIN;
-        assert_eq!(demand.phase(&job(0, false), later), Phase::Abandoned);
+        let later = now + JOB_START_TIMEOUT;
+        assert_eq!(demand.phase(&job(0, false), later), JobPhase::Abandoned);
         demand.grant(&job(0, false), later);
-        assert_eq!(demand.phase(&job(1, false), later), Phase::Idle);
+        assert_eq!(demand.phase(&job(1, false), later), JobPhase::Idle);
     }
 
     #[test]
     fn two_grants_cover_two_starts() {
-        let (mut demand, now) = (Demand::default(), Instant::now());
+        let (mut demand, now) = (LockDemand::default(), Instant::now());
         demand.grant(&job(0, false), now);
         demand.grant(&job(0, false), now);
-        assert_eq!(demand.phase(&job(1, false), now), Phase::Starting);
-        assert_eq!(demand.phase(&job(2, false), now), Phase::Idle);
+        assert_eq!(demand.phase(&job(1, false), now), JobPhase::Starting);
+        assert_eq!(demand.phase(&job(2, false), now), JobPhase::Idle);
     }
 
     #[test]
     fn turn_lasts_until_its_end_or_the_last_renewal() {
-        let (mut demand, now, none) = (Demand::default(), Instant::now(), Job::default());
-        demand.grant_turn(now);
-        assert_eq!(demand.phase(&none, now), Phase::Running);
-        assert_eq!(demand.phase(&none, now + TURN_TTL), Phase::Idle);
-        demand.grant_turn(now + TURN_TTL);
-        assert_eq!(demand.phase(&none, now + TURN_TTL), Phase::Running);
-        demand.end_turn();
-        assert_eq!(demand.phase(&none, now + TURN_TTL), Phase::Idle);
+        let (mut demand, now, none) = (LockDemand::default(), Instant::now(), Job::default());
+        demand.grant_deploy_lock(now);
+        assert_eq!(demand.phase(&none, now), JobPhase::Running);
+        assert_eq!(demand.phase(&none, now + DEPLOY_LOCK_TTL), JobPhase::Idle);
+        demand.grant_deploy_lock(now + DEPLOY_LOCK_TTL);
+        assert_eq!(
+            demand.phase(&none, now + DEPLOY_LOCK_TTL),
+            JobPhase::Running
+        );
+        demand.release_deploy_lock();
+        assert_eq!(demand.phase(&none, now + DEPLOY_LOCK_TTL), JobPhase::Idle);
     }
 
     #[test]
     fn job_that_runs_without_a_grant_needs_the_lock() {
-        let phase = Demand::default().phase(&job(0, true), Instant::now());
-        assert_eq!(phase, Phase::Running);
+        let phase = LockDemand::default().phase(&job(0, true), Instant::now());
+        assert_eq!(phase, JobPhase::Running);
     }
 }

@@ -1,4 +1,4 @@
-//! Performs the I/O for [`Holding`]: observes the host, sends requests to grantors, and reports
+//! Performs the I/O for [`HolderMachine`]: observes the host, sends requests to grantors, and reports
 //! problems.
 
 use std::{
@@ -12,22 +12,22 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use memberlist::Handle;
 use problem::{Problem, Reporter};
 use routes::View;
-use sys::task::{blocking, until};
+use sys::task::{blocking, sleep_until_some};
 use tokio::sync::{mpsc, watch};
 
 use super::{
-    grant_table::{LockAnswer, LockQuestion},
+    grant_table::{GrantorRequest, GrantorResponse},
     grantor::Grantor,
-    holding::{Action, Holding, Request},
-    observation::Observation,
+    holding::{Action, HolderMachine, HolderRequest},
+    observation::LockContext,
 };
-use crate::peer_query::{self, Topic};
+use crate::peer_query::{self, QueryTopic};
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The task that acquires, renews and releases the locks of this host's jobs and deploys.
 #[derive(Debug)]
-pub struct Holder {
+pub struct LockHolder {
     /// Gossip handle, used to query other hosts.
     pub gossip: Handle,
     /// The grantor of this host.
@@ -38,26 +38,26 @@ pub struct Holder {
     pub jobs_rx: watch::Receiver<Jobs>,
 }
 
-impl Holder {
+impl LockHolder {
     /// Runs until the last sender of requests is dropped.
-    pub async fn run(self, mut requests_rx: mpsc::Receiver<Request>) {
+    pub async fn run(self, mut requests_rx: mpsc::Receiver<HolderRequest>) {
         let mut jobs_rx = self.jobs_rx.clone();
-        let mut holding = Holding::new(&self.observe());
+        let mut holding = HolderMachine::new(&self.observe());
         let (mut reporters, mut overlaps) = (HashMap::new(), Reporter::default());
         let mut questions = FuturesUnordered::new();
         let holder = &self;
         loop {
             tokio::select! {
-                request = requests_rx.recv(), if holding.has_room() => match request {
+                request = requests_rx.recv(), if holding.has_capacity() => match request {
                     Some(request) => holding.handle_request(request, &self.observe()),
                     None => return,
                 },
                 Ok(()) = jobs_rx.changed() => holding.handle_jobs(&self.observe()),
                 Some(answered) = questions.next() => {
                     let (grantor, question, answer): (String, _, _) = answered;
-                    holding.handle_answer(&grantor, &question, answer, &self.observe());
+                    holding.handle_response(&grantor, &question, answer, &self.observe());
                 }
-                () = until(holding.poll_timeout().map(Into::into)) => holding.handle_timeout(&self.observe()),
+                () = sleep_until_some(holding.poll_timeout().map(Into::into)) => holding.handle_timeout(&self.observe()),
             }
             while let Some(action) = holding.poll() {
                 match action {
@@ -72,11 +72,11 @@ impl Holder {
         }
     }
 
-    fn observe(&self) -> Observation {
+    fn observe(&self) -> LockContext {
         let view = self.views_rx.borrow().clone();
         let own = self.gossip.member(&view.catalog.hostname);
         let members = self.gossip.members_changed().borrow().clone();
-        Observation {
+        LockContext {
             view,
             members,
             address: own.map_or_else(|| self.gossip.local_addr(), |own| own.addr),
@@ -87,24 +87,28 @@ impl Holder {
 
     /// Sends a request to a grantor. An error is a phrase that completes a sentence starting with
     /// the grantor's name.
-    async fn ask(&self, grantor: &str, question: &LockQuestion) -> Result<LockAnswer, String> {
+    async fn ask(
+        &self,
+        grantor: &str,
+        question: &GrantorRequest,
+    ) -> Result<GrantorResponse, String> {
         let own = self.views_rx.borrow().catalog.hostname.clone();
         if grantor == &*own {
             let (own, question) = (self.own.clone(), question.clone());
-            let answer = blocking(move || own.answer(&question)).await;
+            let answer = blocking(move || own.respond(&question)).await;
             return answer.ok_or_else(|| "has reached its limit of locks".to_owned());
         }
         let member = self.gossip.member(grantor);
         let address = member.ok_or("is dead or has left the cluster")?.addr;
-        let answer = peer_query::ask_at(&self.gossip, &own, address, question).await;
+        let answer = peer_query::query_address(&self.gossip, &own, address, question).await;
         answer.map_err(|error| format!("does not answer at {address}: {error}"))
     }
 }
 
-impl peer_query::Question for LockQuestion {
-    const TOPIC: Topic = Topic::Locks;
-    const TIMEOUT: Duration = ANSWER_TIMEOUT;
-    type Answer = LockAnswer;
+impl peer_query::PeerQuery for GrantorRequest {
+    const TOPIC: QueryTopic = QueryTopic::Locks;
+    const TIMEOUT: Duration = RESPONSE_TIMEOUT;
+    type Response = GrantorResponse;
 }
 
 /// Reports the problems of one lock, and drops its reporter once there are none.

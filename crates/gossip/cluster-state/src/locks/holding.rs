@@ -14,7 +14,7 @@
 //! | taking | it was the last one, names another holder, or is required and silent | settling; the attempts get their outcome |
 //! | settling | all grantors have responded or timed out | resting; the lock is forgotten if nothing needs it |
 //!
-//! To settle is to renew the lock while there is a [`Demand`] for it, and otherwise to release it.
+//! To settle is to renew the lock while there is a [`LockDemand`] for it, and otherwise to release it.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -27,11 +27,14 @@ use tokio::sync::oneshot;
 use tracing::{info, warn};
 
 use super::{
-    grant_table::{LockAnswer, LockQuestion},
-    grantor_choice::{Grantors, Role},
-    hold_duration::{Demand, Phase, START_WITHIN},
-    observation::Observation,
-    problems::{cannot_get, is_turn, runs_twice, turn_of, waits_for},
+    grant_table::{GrantorRequest, GrantorResponse},
+    grantor_selection::{GrantorRole, Grantors},
+    hold_duration::{JOB_START_TIMEOUT, JobPhase, LockDemand},
+    observation::LockContext,
+    problems::{
+        concurrent_run_problem, deploy_lock_name, is_deploy_lock, lock_unavailable_problem,
+        waiting_problem,
+    },
 };
 
 /// Interval between lock renewals.
@@ -42,13 +45,13 @@ const WAITING_TTL: Duration = Duration::from_secs(5);
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long after startup an agent leaves the previous agent's locks alone, as their jobs may be
 /// about to start.
-const INHERITED_FOR: Duration = Duration::from_secs(4);
+const INHERIT_DELAY: Duration = Duration::from_secs(4);
 /// Maximum number of requests that wait for a round.
 const REQUESTS_MAX: usize = 256;
 
 /// A request from the local API to the lock holder.
 #[derive(Debug)]
-pub enum Request {
+pub enum HolderRequest {
     /// One attempt by a lock container to acquire its job's lock.
     Job {
         /// The job's name, such as `shop/migrate`.
@@ -56,23 +59,23 @@ pub enum Request {
         /// The services that the job depends on.
         dependencies: Vec<String>,
         /// Receives the outcome.
-        outcome_tx: oneshot::Sender<Outcome>,
+        outcome_tx: oneshot::Sender<LockOutcome>,
     },
     /// Acquires or renews the deploy lock, which lets this host replace the containers of a
     /// service.
-    Turn {
+    DeployLock {
         /// The service's name, such as `shop/worker`.
         service: String,
         /// Receives the outcome.
-        outcome_tx: oneshot::Sender<Outcome>,
+        outcome_tx: oneshot::Sender<LockOutcome>,
     },
     /// Releases the deploy lock of this service.
-    EndTurn(String),
+    ReleaseDeployLock(String),
 }
 
 /// Result of an attempt to acquire a lock.
 #[derive(Debug, Clone)]
-pub enum Outcome {
+pub enum LockOutcome {
     /// The job may start, perhaps with a warning.
     Granted(Option<Problem>),
     /// Another host has the lock.
@@ -81,12 +84,12 @@ pub enum Outcome {
     Failed(Problem),
 }
 
-/// An action that [`Holding`] asks its driver to perform.
+/// An action that [`HolderMachine`] asks its driver to perform.
 #[derive(Debug)]
 pub enum Action {
     /// Send a request to this grantor, which may be this host, and pass the result to
-    /// [`Holding::handle_answer`], even after a timeout.
-    Ask(String, LockQuestion),
+    /// [`HolderMachine::handle_response`], even after a timeout.
+    Ask(String, GrantorRequest),
     /// Report these problems for this lock, replacing the previous ones.
     Report(String, Vec<Problem>),
     /// Report these warnings about jobs that no lock protects, replacing the previous ones.
@@ -95,23 +98,23 @@ pub enum Action {
 
 /// State machine for the locks that this host holds or wants.
 #[derive(Debug)]
-pub struct Holding {
+pub struct HolderMachine {
     locks: BTreeMap<String, JobLock>,
     /// When to take over the previous agent's locks; `None` once that is done.
     inherit_at: Option<Instant>,
     /// When all jobs were last scanned, and whether there were any.
-    surveyed_at: Instant,
+    scanned_at: Instant,
     has_jobs: bool,
     actions: VecDeque<Action>,
 }
 
-impl Holding {
+impl HolderMachine {
     /// Starts without locks.
-    pub fn new(seen: &Observation) -> Self {
+    pub fn new(seen: &LockContext) -> Self {
         Self {
             locks: BTreeMap::new(),
-            inherit_at: Some(seen.now + INHERITED_FOR),
-            surveyed_at: seen.now,
+            inherit_at: Some(seen.now + INHERIT_DELAY),
+            scanned_at: seen.now,
             has_jobs: !seen.jobs.existing.is_empty(),
             actions: VecDeque::new(),
         }
@@ -122,67 +125,68 @@ impl Holding {
         self.actions.pop_front()
     }
 
-    /// Time of the next call to [`Holding::handle_timeout`].
+    /// Time of the next call to [`HolderMachine::handle_timeout`].
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let rounds = self.locks.values().filter_map(JobLock::rests_until);
-        rounds.chain(self.next_survey()).min()
+        let rounds = self.locks.values().filter_map(JobLock::next_round_at);
+        rounds.chain(self.next_scan()).min()
     }
 
     /// Whether another request can be queued.
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         let queued = self.locks.values().map(|lock| lock.requests.len());
         queued.sum::<usize>() < REQUESTS_MAX
     }
 
     /// Queues a request for the next round of its lock.
-    pub fn handle_request(&mut self, request: Request, seen: &Observation) {
+    pub fn handle_request(&mut self, request: HolderRequest, seen: &LockContext) {
         let name = match &request {
-            Request::Job { job, .. } => job.clone(),
-            Request::Turn { service, .. } | Request::EndTurn(service) => turn_of(service),
+            HolderRequest::Job { job, .. } => job.clone(),
+            HolderRequest::DeployLock { service, .. }
+            | HolderRequest::ReleaseDeployLock(service) => deploy_lock_name(service),
         };
         let lock = self.lock(&name, seen.now);
         lock.requests.push(request);
         lock.is_due = true;
-        self.survey(seen);
+        self.scan_jobs(seen);
         self.begin_due_rounds(seen);
     }
 
-    /// Handles a change of [`Observation::jobs`].
-    pub fn handle_jobs(&mut self, seen: &Observation) {
+    /// Handles a change of [`LockContext::jobs`].
+    pub fn handle_jobs(&mut self, seen: &LockContext) {
         for lock in self.locks.values_mut() {
             lock.is_due = true;
         }
-        self.survey(seen);
+        self.scan_jobs(seen);
         self.begin_due_rounds(seen);
     }
 
     /// Begins the rounds that are due.
-    pub fn handle_timeout(&mut self, seen: &Observation) {
-        if self.next_survey().is_some_and(|due| due <= seen.now) {
-            self.survey(seen);
+    pub fn handle_timeout(&mut self, seen: &LockContext) {
+        if self.next_scan().is_some_and(|due| due <= seen.now) {
+            self.scan_jobs(seen);
         }
         self.begin_due_rounds(seen);
     }
 
     /// Handles the result of an [`Action::Ask`]. An error is a phrase that completes a sentence
     /// starting with the grantor's name.
-    pub fn handle_answer(
+    pub fn handle_response(
         &mut self,
         grantor: &str,
-        question: &LockQuestion,
-        answer: Result<LockAnswer, String>,
-        seen: &Observation,
+        question: &GrantorRequest,
+        answer: Result<GrantorResponse, String>,
+        seen: &LockContext,
     ) {
         let (job, rival) = match question {
-            LockQuestion::Lock { job, host, .. } => (
+            GrantorRequest::Lock { job, host, .. } => (
                 job,
                 answer.map(|answer| answer.holder.filter(|holder| holder != host)),
             ),
             // If a grantor misses the unlock, the lock expires there because it is not renewed.
-            LockQuestion::Unlock { job, .. } => (job, Ok(None)),
+            GrantorRequest::Unlock { job, .. } => (job, Ok(None)),
         };
         if let Some(lock) = self.locks.get_mut(job) {
-            lock.handle_answer(grantor, rival, seen, &mut self.actions);
+            lock.handle_response(grantor, rival, seen, &mut self.actions);
         }
         self.begin_due_rounds(seen);
     }
@@ -192,17 +196,17 @@ impl Holding {
         entry.or_insert_with(|| JobLock::new(name, now))
     }
 
-    fn next_survey(&self) -> Option<Instant> {
+    fn next_scan(&self) -> Option<Instant> {
         if self.locks.is_empty() {
-            self.has_jobs.then(|| self.surveyed_at + IDLE_INTERVAL)
+            self.has_jobs.then(|| self.scanned_at + IDLE_INTERVAL)
         } else {
-            Some(self.surveyed_at + RENEW_INTERVAL)
+            Some(self.scanned_at + RENEW_INTERVAL)
         }
     }
 
     /// Finds the jobs that need a round without a request, and those that may overlap.
-    fn survey(&mut self, seen: &Observation) {
-        self.surveyed_at = seen.now;
+    fn scan_jobs(&mut self, seen: &LockContext) {
+        self.scanned_at = seen.now;
         self.has_jobs = !seen.jobs.existing.is_empty();
         for (name, job) in &seen.jobs.by_name {
             if job.is_running {
@@ -211,21 +215,22 @@ impl Holding {
                     .clone_from(&job.dependencies);
             }
         }
-        if seen.obstacle().is_none() && self.inherit_at.is_some_and(|due| due <= seen.now) {
-            self.inherit(seen);
+        if seen.unavailable_reason().is_none() && self.inherit_at.is_some_and(|due| due <= seen.now)
+        {
+            self.inherit_locks(seen);
         }
         let overlaps = seen
             .jobs
             .existing
             .iter()
-            .filter_map(|job| seen.may_overlap(job));
+            .filter_map(|job| seen.overlap_warning(job));
         self.actions
             .push_back(Action::ReportOverlaps(overlaps.collect()));
     }
 
     /// Assumes that the previous agent left a lock for each job, so that the locks of exited jobs
     /// are released.
-    fn inherit(&mut self, seen: &Observation) {
+    fn inherit_locks(&mut self, seen: &LockContext) {
         self.inherit_at = None;
         for (name, job) in &seen.jobs.by_name {
             let lock = self.lock(name, seen.now);
@@ -235,10 +240,10 @@ impl Holding {
         }
     }
 
-    fn begin_due_rounds(&mut self, seen: &Observation) {
+    fn begin_due_rounds(&mut self, seen: &LockContext) {
         for lock in self.locks.values_mut() {
             if lock
-                .rests_until()
+                .next_round_at()
                 .is_some_and(|end| lock.is_due || end <= seen.now)
             {
                 lock.begin_round(seen, &mut self.actions);
@@ -260,7 +265,7 @@ enum Stage {
     Settling {
         outstanding: usize,
         /// Other hosts that hold the lock, keyed by the grantor that reported them.
-        rivals: BTreeMap<String, String>,
+        other_holders: BTreeMap<String, String>,
     },
 }
 
@@ -272,11 +277,11 @@ struct JobLock {
     /// Whether the next round should begin immediately.
     is_due: bool,
     /// Requests for the next round.
-    requests: Vec<Request>,
+    requests: Vec<HolderRequest>,
     /// Attempts of this round that have no outcome yet.
-    attempts: Vec<oneshot::Sender<Outcome>>,
+    attempts: Vec<oneshot::Sender<LockOutcome>>,
     dependencies: Vec<String>,
-    demand: Demand,
+    demand: LockDemand,
     /// Grantors that may have recorded this host as the holder.
     recorded_at: BTreeSet<String>,
     /// Reason for the last unsuccessful attempt, and its time.
@@ -292,13 +297,13 @@ impl JobLock {
             requests: Vec::new(),
             attempts: Vec::new(),
             dependencies: Vec::new(),
-            demand: Demand::default(),
+            demand: LockDemand::default(),
             recorded_at: BTreeSet::new(),
             waiting: None,
         }
     }
 
-    fn rests_until(&self) -> Option<Instant> {
+    fn next_round_at(&self) -> Option<Instant> {
         match self.stage {
             Stage::Resting { until } => Some(until),
             Stage::Taking(_) | Stage::Settling { .. } => None,
@@ -306,29 +311,29 @@ impl JobLock {
     }
 
     fn is_needed(&self) -> bool {
-        self.rests_until().is_none() || !self.recorded_at.is_empty() || self.waiting.is_some()
+        self.next_round_at().is_none() || !self.recorded_at.is_empty() || self.waiting.is_some()
     }
 
-    fn begin_round(&mut self, seen: &Observation, actions: &mut VecDeque<Action>) {
+    fn begin_round(&mut self, seen: &LockContext, actions: &mut VecDeque<Action>) {
         self.is_due = false;
         self.apply_requests();
         self.waiting
             .take_if(|(_, since)| seen.now > *since + WAITING_TTL);
         let grantors = seen.grantors(&self.dependencies);
         if self.attempts.is_empty() {
-            return self.settle(grantors, seen, actions);
+            return self.renew_or_release(grantors, seen, actions);
         }
-        if let Some(cause) = seen.obstacle() {
+        if let Some(cause) = seen.unavailable_reason() {
             self.end_attempts(&self.failure(cause.to_owned()), seen);
-            return self.settle(grantors, seen, actions);
+            return self.renew_or_release(grantors, seen, actions);
         }
-        self.take_after(None, grantors, seen, actions);
+        self.acquire_from_next(None, grantors, seen, actions);
     }
 
     fn apply_requests(&mut self) {
         for request in self.requests.drain(..) {
             match request {
-                Request::Job {
+                HolderRequest::Job {
                     dependencies,
                     outcome_tx,
                     ..
@@ -336,10 +341,10 @@ impl JobLock {
                     self.dependencies = dependencies;
                     self.attempts.push(outcome_tx);
                 }
-                Request::Turn { outcome_tx, .. } => self.attempts.push(outcome_tx),
-                Request::EndTurn(_) => {
+                HolderRequest::DeployLock { outcome_tx, .. } => self.attempts.push(outcome_tx),
+                HolderRequest::ReleaseDeployLock(_) => {
                     self.attempts.clear();
-                    self.demand.end_turn();
+                    self.demand.release_deploy_lock();
                 }
             }
         }
@@ -348,45 +353,50 @@ impl JobLock {
 
     /// Requests the lock from the grantor after `previous`. If there is none left, this host has
     /// the lock.
-    fn take_after(
+    fn acquire_from_next(
         &mut self,
         previous: Option<&str>,
         grantors: Grantors,
-        seen: &Observation,
+        seen: &LockContext,
         actions: &mut VecDeque<Action>,
     ) {
         let Some(next) = grantors.keys().find(|host| Some(host.as_str()) > previous) else {
-            self.end_attempts(&Outcome::Granted(seen.may_overlap(&self.name)), seen);
-            return self.settle(grantors, seen, actions);
+            self.end_attempts(
+                &LockOutcome::Granted(seen.overlap_warning(&self.name)),
+                seen,
+            );
+            return self.renew_or_release(grantors, seen, actions);
         };
         self.recorded_at.insert(next.clone());
-        actions.push_back(Action::Ask(next.clone(), seen.lock_question(&self.name)));
+        actions.push_back(Action::Ask(next.clone(), seen.lock_request(&self.name)));
         self.stage = Stage::Taking(grantors);
     }
 
     /// Handles a grantor's response. `rival` is the holder that it reports, if that is another
     /// host.
-    fn handle_answer(
+    fn handle_response(
         &mut self,
         grantor: &str,
         rival: Result<Option<String>, String>,
-        seen: &Observation,
+        seen: &LockContext,
         actions: &mut VecDeque<Action>,
     ) {
         match &mut self.stage {
             Stage::Resting { .. } => {}
             Stage::Taking(grantors) => {
                 let grantors = mem::take(grantors);
-                if let Some(refusal) = self.refusal(grantor, &grantors[grantor], rival, seen) {
+                if let Some(refusal) =
+                    self.check_rejection(grantor, &grantors[grantor], rival, seen)
+                {
                     self.end_attempts(&refusal, seen);
-                    self.settle(grantors, seen, actions);
+                    self.renew_or_release(grantors, seen, actions);
                 } else {
-                    self.take_after(Some(grantor), grantors, seen, actions);
+                    self.acquire_from_next(Some(grantor), grantors, seen, actions);
                 }
             }
             Stage::Settling {
                 outstanding,
-                rivals,
+                other_holders: rivals,
             } => {
                 *outstanding -= 1;
                 if let Ok(Some(rival)) = rival {
@@ -398,45 +408,49 @@ impl JobLock {
     }
 
     /// Returns the outcome for the pending attempts if this response makes them fail.
-    fn refusal(
+    fn check_rejection(
         &self,
         grantor: &str,
-        role: &Role,
+        role: &GrantorRole,
         rival: Result<Option<String>, String>,
-        seen: &Observation,
-    ) -> Option<Outcome> {
+        seen: &LockContext,
+    ) -> Option<LockOutcome> {
         Some(match (rival, role) {
-            (Ok(None), _) | (Err(_), Role::Optional) => return None,
+            (Ok(None), _) | (Err(_), GrantorRole::Optional) => return None,
             (Ok(Some(rival)), _) => {
                 let (catalog, members) = (&seen.view.catalog, seen.lock_support());
-                Outcome::Held(waits_for(&self.name, &rival, grantor, catalog, &members))
+                LockOutcome::Held(waiting_problem(
+                    &self.name, &rival, grantor, catalog, &members,
+                ))
             }
-            (Err(reason), Role::Required) => {
+            (Err(reason), GrantorRole::Required) => {
                 self.failure(format!("{grantor}, which grants the lock, {reason}"))
             }
-            (Err(reason), Role::Home(service)) => self.failure(format!(
+            (Err(reason), GrantorRole::Home(service)) => self.failure(format!(
                 "{grantor}, which has the data of {service}, {reason}"
             )),
         })
     }
 
-    fn failure(&self, cause: String) -> Outcome {
-        Outcome::Failed(cannot_get(&self.name, cause))
+    fn failure(&self, cause: String) -> LockOutcome {
+        LockOutcome::Failed(lock_unavailable_problem(&self.name, cause))
     }
 
-    fn end_attempts(&mut self, outcome: &Outcome, seen: &Observation) {
+    fn end_attempts(&mut self, outcome: &LockOutcome, seen: &LockContext) {
         let job = self.name.as_str();
         self.waiting = match outcome {
-            Outcome::Granted(_) => None,
-            Outcome::Held(problem) | Outcome::Failed(problem) => Some((problem.clone(), seen.now)),
+            LockOutcome::Granted(_) => None,
+            LockOutcome::Held(problem) | LockOutcome::Failed(problem) => {
+                Some((problem.clone(), seen.now))
+            }
         };
         for outcome_tx in self.attempts.drain(..) {
             let is_received = outcome_tx.send(outcome.clone()).is_ok();
             if !is_received || self.waiting.is_some() {
                 continue;
             }
-            if is_turn(job) {
-                self.demand.grant_turn(seen.now);
+            if is_deploy_lock(job) {
+                self.demand.grant_deploy_lock(seen.now);
             } else {
                 info!(job, "this host has the lock of a job");
                 // The observation is older than the outcome, so it cannot include the start that this grant allows.
@@ -446,30 +460,35 @@ impl JobLock {
     }
 
     /// Renews or releases the lock. A renewal also takes it at new grantors, and for a job that has started without it.
-    fn settle(&mut self, grantors: Grantors, seen: &Observation, actions: &mut VecDeque<Action>) {
+    fn renew_or_release(
+        &mut self,
+        grantors: Grantors,
+        seen: &LockContext,
+        actions: &mut VecDeque<Action>,
+    ) {
         let job = self.name.as_str();
         let phase = self.demand.phase(&seen.job(job), seen.now);
-        if phase == Phase::Abandoned {
+        if phase == JobPhase::Abandoned {
             warn!(
                 job,
-                "releasing the lock of a job that has not started within {START_WITHIN:?}"
+                "releasing the lock of a job that has not started within {JOB_START_TIMEOUT:?}"
             );
         }
         let (hosts, question): (Vec<String>, _) = match phase {
-            Phase::Starting | Phase::Running => {
+            JobPhase::Starting | JobPhase::Running => {
                 self.recorded_at.extend(grantors.keys().cloned());
-                (grantors.into_keys().collect(), seen.lock_question(job))
+                (grantors.into_keys().collect(), seen.lock_request(job))
             }
-            Phase::Abandoned | Phase::Idle => {
-                self.demand = Demand::default();
+            JobPhase::Abandoned | JobPhase::Idle => {
+                self.demand = LockDemand::default();
                 let hosts = mem::take(&mut self.recorded_at).into_iter().collect();
                 let (job, host) = (job.to_owned(), seen.hostname().to_owned());
-                (hosts, LockQuestion::Unlock { job, host })
+                (hosts, GrantorRequest::Unlock { job, host })
             }
         };
         self.stage = Stage::Settling {
             outstanding: hosts.len(),
-            rivals: BTreeMap::new(),
+            other_holders: BTreeMap::new(),
         };
         for host in hosts {
             actions.push_back(Action::Ask(host, question.clone()));
@@ -480,7 +499,7 @@ impl JobLock {
     fn end_round_if_complete(&mut self, now: Instant, actions: &mut VecDeque<Action>) {
         let Stage::Settling {
             outstanding: 0,
-            rivals,
+            other_holders: rivals,
         } = &self.stage
         else {
             return;
@@ -489,7 +508,7 @@ impl JobLock {
         let overlap = rivals
             .values()
             .next()
-            .map(|rival| runs_twice(&self.name, rival));
+            .map(|rival| concurrent_run_problem(&self.name, rival));
         actions.push_back(Action::Report(
             self.name.clone(),
             waiting.chain(overlap).collect(),

@@ -2,9 +2,9 @@
 //!
 //! Compose starts a job after its lock container has exited, and that container polls the local
 //! agent until it has the lock. The agent ([`holding`]) acquires the lock from a few hosts
-//! (`grantor_choice`), renews it while Docker shows the job running (`hold_duration`), and then
+//! (`grantor_selection`), renews it while Docker shows the job running (`hold_duration`), and then
 //! releases it. It stores nothing: the next agent finds the job's container. Each granting host
-//! ([`granting`]) stores its `grant_table`. [`Holder`] and [`Grantor`] perform the I/O for these
+//! ([`granting`]) stores its `grant_table`. [`LockHolder`] and [`Grantor`] perform the I/O for these
 //! two state machines.
 //!
 //! A lock container starts when all other dependencies of its job are met. So a job that has its
@@ -22,7 +22,7 @@
 mod grant_table;
 pub mod granting;
 mod grantor;
-mod grantor_choice;
+mod grantor_selection;
 mod hold_duration;
 mod holder;
 pub mod holding;
@@ -30,9 +30,9 @@ mod observation;
 mod problems;
 
 pub use self::{
-    grant_table::{LockAnswer, LockQuestion, Table},
+    grant_table::{GrantTable, GrantorRequest, GrantorResponse},
     grantor::Grantor,
-    holder::Holder,
-    holding::{Outcome, Request},
-    observation::Observation,
+    holder::LockHolder,
+    holding::{HolderRequest, LockOutcome},
+    observation::LockContext,
 };

@@ -8,15 +8,15 @@ use problem::Problem;
 use routes::View;
 
 use super::{
-    grant_table::LockQuestion,
-    grantor_choice::{self, Grantors, Members, home},
-    problems::may_overlap,
+    grant_table::GrantorRequest,
+    grantor_selection::{self, Grantors, LockSupport, home},
+    problems::overlap_warning,
 };
 use crate::member_meta::{Feature, MemberMeta};
 
-/// The host and cluster state passed with each input to [`super::holding::Holding`].
+/// The host and cluster state passed with each input to [`super::holding::HolderMachine`].
 #[derive(Debug)]
-pub struct Observation {
+pub struct LockContext {
     /// The published view, which says which hosts have each service's data.
     pub view: Arc<View>,
     /// The members that are alive or suspect.
@@ -29,7 +29,7 @@ pub struct Observation {
     pub now: Instant,
 }
 
-impl Observation {
+impl LockContext {
     pub(super) fn hostname(&self) -> &str {
         &self.view.catalog.hostname
     }
@@ -39,7 +39,7 @@ impl Observation {
     }
 
     /// The reason why this host cannot take locks, if there is one.
-    pub(super) fn obstacle(&self) -> Option<&'static str> {
+    pub(super) fn unavailable_reason(&self) -> Option<&'static str> {
         if !self.view.is_routing {
             Some("the agent of this host does not know its cluster yet")
         } else if !self.jobs.is_current {
@@ -49,8 +49,8 @@ impl Observation {
         }
     }
 
-    pub(super) fn lock_support(&self) -> Members {
-        let mut members = Members::new();
+    pub(super) fn lock_support(&self) -> LockSupport {
+        let mut members = LockSupport::new();
         for member in self.members.iter() {
             let has_locks = MemberMeta::parse(&member.meta).supports(Feature::Locks);
             members.insert(member.name.clone(), has_locks);
@@ -64,12 +64,12 @@ impl Observation {
         let homes = dependencies.iter();
         let homes =
             homes.filter_map(|service| Some((service.as_str(), home(&self.view, service)?)));
-        grantor_choice::choose(homes, &self.lock_support())
+        grantor_selection::choose(homes, &self.lock_support())
     }
 
-    pub(super) fn may_overlap(&self, job: &str) -> Option<Problem> {
+    pub(super) fn overlap_warning(&self, job: &str) -> Option<Problem> {
         let is_without_lock = self.jobs.without_lock.contains(job);
-        may_overlap(
+        overlap_warning(
             job,
             is_without_lock,
             &self.view.catalog,
@@ -77,8 +77,8 @@ impl Observation {
         )
     }
 
-    pub(super) fn lock_question(&self, job: &str) -> LockQuestion {
-        LockQuestion::Lock {
+    pub(super) fn lock_request(&self, job: &str) -> GrantorRequest {
+        GrantorRequest::Lock {
             job: job.to_owned(),
             host: self.hostname().to_owned(),
             address: self.address,

@@ -3,56 +3,60 @@
 use std::collections::BTreeSet;
 
 use catalog::Snapshot;
-use problem::{Problem, shell_word};
-use sys::text::at_most;
+use problem::{Problem, shell_quote};
+use sys::text::format_list_up_to;
 
-use super::{grantor::FILE, grantor_choice::Members};
+use super::{grantor::FILE, grantor_selection::LockSupport};
 
 const PART: &str = "compose";
 /// Maximum number of hosts named in one message.
 const HOSTS_MAX: usize = 4;
 /// Name prefix of deploy locks. It cannot clash with a job, as job names contain no spaces.
-const TURN_PREFIX: &str = "deploy of ";
+const DEPLOY_LOCK_PREFIX: &str = "deploy of ";
 
 /// Returns the name of the deploy lock, which lets one host at a time replace a service.
-pub(super) fn turn_of(service: &str) -> String {
-    format!("{TURN_PREFIX}{service}")
+pub(super) fn deploy_lock_name(service: &str) -> String {
+    format!("{DEPLOY_LOCK_PREFIX}{service}")
 }
 
-pub(super) fn is_turn(lock: &str) -> bool {
-    lock.starts_with(TURN_PREFIX)
+pub(super) fn is_deploy_lock(lock: &str) -> bool {
+    lock.starts_with(DEPLOY_LOCK_PREFIX)
 }
 
 /// The kind of work that a lock is for.
-fn work(lock: &str) -> &'static str {
-    if is_turn(lock) { "deploy" } else { "job" }
+fn work_kind(lock: &str) -> &'static str {
+    if is_deploy_lock(lock) {
+        "deploy"
+    } else {
+        "job"
+    }
 }
 
 /// Returns the display name of the job or deploy that a lock is for.
-fn title(lock: &str) -> String {
-    match is_turn(lock) {
+fn display_name(lock: &str) -> String {
+    match is_deploy_lock(lock) {
         true => format!("the {lock}"),
         false => format!("job {lock}"),
     }
 }
 
-pub(super) fn cannot_get(job: &str, cause: String) -> Problem {
-    Problem::warning(PART, format!("{} cannot get its lock", title(job)))
+pub(super) fn lock_unavailable_problem(job: &str, cause: String) -> Problem {
+    Problem::warning(PART, format!("{} cannot get its lock", display_name(job)))
         .about(job)
         .because(cause)
         .fix("if this persists, run `sidecar doctor` on that host")
 }
 
-pub(super) fn waits_for(
+pub(super) fn waiting_problem(
     job: &str,
     holder: &str,
     grantor: &str,
     catalog: &Snapshot,
-    members: &Members,
+    members: &LockSupport,
 ) -> Problem {
     const WITHOUT_AGENT: &str = "that host holds the lock; its agent is down, but the machine still \
                                  responds, so the lock is not released";
-    let (title, work) = (title(job), work(job));
+    let (title, work) = (display_name(job), work_kind(job));
     let problem = Problem::warning(PART, format!("{title} waits for {holder}")).about(job);
     match catalog.departed.get(holder) {
         Some(host) if host.is_dead() => problem
@@ -60,7 +64,7 @@ pub(super) fn waits_for(
             .fix(format!(
                 "start the agent on {holder}; or, if the {work} is no longer running"
             ))
-            .run(format!("sidecar members --forget {}", shell_word(holder))),
+            .run(format!("sidecar members --forget {}", shell_quote(holder))),
         Some(_) => problem
             .because("that host left the cluster while holding the lock")
             .fix("wait until the lock expires"),
@@ -76,8 +80,8 @@ pub(super) fn waits_for(
     }
 }
 
-pub(super) fn runs_twice(job: &str, holder: &str) -> Problem {
-    let cause = match is_turn(job) {
+pub(super) fn concurrent_run_problem(job: &str, holder: &str) -> Problem {
+    let cause = match is_deploy_lock(job) {
         true => "this host lost contact with the cluster",
         false => {
             "it was started without the lock, for example with `docker start` or \
@@ -88,7 +92,7 @@ pub(super) fn runs_twice(job: &str, holder: &str) -> Problem {
         PART,
         format!(
             "{} is running on this host while {holder} holds its lock",
-            title(job)
+            display_name(job)
         ),
     )
     .about(job)
@@ -98,11 +102,11 @@ pub(super) fn runs_twice(job: &str, holder: &str) -> Problem {
 
 /// Returns a warning if other hosts have services of the job's project, and this host or one of
 /// those does not use locks.
-pub(super) fn may_overlap(
+pub(super) fn overlap_warning(
     job: &str,
     is_without_lock: bool,
     catalog: &Snapshot,
-    members: &Members,
+    members: &LockSupport,
 ) -> Option<Problem> {
     let prefix = job.split_inclusive('/').next()?;
     let others = catalog.services().filter(|instance| {
@@ -116,13 +120,13 @@ pub(super) fn may_overlap(
     let problem = if is_without_lock {
         problem
             .because("an older version of sidecar wrote this host's Compose override file, so the job takes no lock")
-            .fix(routes::REDEPLOY)
+            .fix(routes::REDEPLOY_REMEDY)
     } else {
         hosts.retain(|host| members.get(host) == Some(&false));
         problem
             .because(format!(
                 "the agents on these hosts do not support locks: {}",
-                at_most(&hosts, HOSTS_MAX)
+                format_list_up_to(&hosts, HOSTS_MAX)
             ))
             .fix("deploy to one host at a time, or upgrade those agents and deploy again")
     };

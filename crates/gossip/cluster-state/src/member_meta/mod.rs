@@ -22,14 +22,14 @@ use sys::version::Version;
 const GENERATION: &str = "1";
 /// The feature level of this agent; see [`MemberMeta::supports`]. One field per feature would take
 /// space away from the cluster name.
-const LEVEL: u64 = 8;
+const FEATURE_LEVEL: u64 = 8;
 
-/// Start of the field with the value of [`Tunnels`].
-const TUNNELS: &str = ",\"Tunnels\":";
+/// Start of the field with the value of [`TunnelMode`].
+const TUNNELS_FIELD_PREFIX: &str = ",\"Tunnels\":";
 /// Start of the field with the fingerprint of the host's key.
-const HOST_KEY: &str = ",\"HostKey\":\"";
+const HOST_KEY_FIELD_PREFIX: &str = ",\"HostKey\":\"";
 /// Start of the field with the cluster's identity, or zeros, and the hash of the seeds: `IDENTITY-HASH`, hexadecimal.
-const CLUSTER: &str = ",\"Cluster\":\"";
+const CLUSTER_FIELD_PREFIX: &str = ",\"Cluster\":\"";
 
 /// Reads and writes the cluster membership in this metadata format.
 pub const MEMBERSHIP: MembershipCodec = MembershipCodec {
@@ -80,7 +80,7 @@ pub enum Feature {
 
 /// Whether tunnels are optional or required, for a member that accepts them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Tunnels {
+pub enum TunnelMode {
     /// The member's instances can also be reached directly.
     Accepted = 1,
     /// All traffic to the member must use tunnels.
@@ -99,7 +99,7 @@ pub struct MemberMeta<'a> {
     /// The member's region, not validated.
     pub region: &'a str,
     /// Set if the member accepts tunnels.
-    pub tunnels: Option<Tunnels>,
+    pub tunnels: Option<TunnelMode>,
     /// Fingerprint of the member's host key; unverified until a connection proves it. A member that
     /// has one accepts the peer connections of `keys`.
     pub host_key: Option<Fingerprint>,
@@ -171,7 +171,7 @@ impl<'a> MemberMeta<'a> {
             host_key: None,
             started: None,
             version: None,
-            level: LEVEL,
+            level: FEATURE_LEVEL,
             membership: None,
             tests_reach: true,
         }
@@ -195,8 +195,8 @@ impl<'a> MemberMeta<'a> {
             zone: unquoted(fields.zone),
             region: unquoted(fields.region),
             tunnels: match raw(fields.tunnels) {
-                "1" => Some(Tunnels::Accepted),
-                "2" => Some(Tunnels::Required),
+                "1" => Some(TunnelMode::Accepted),
+                "2" => Some(TunnelMode::Required),
                 _ => None,
             },
             host_key: fields
@@ -235,7 +235,7 @@ impl<'a> MemberMeta<'a> {
         let tests_reach = if_room(self.tests_reach.then(|| ",\"TestsReach\":1".to_owned()));
         let tunnels = if_room(
             self.tunnels
-                .map(|tunnels| format!("{TUNNELS}{}", tunnels as u8)),
+                .map(|tunnels| format!("{TUNNELS_FIELD_PREFIX}{}", tunnels as u8)),
         );
         let host_key = if_room(self.host_key.map(host_key_field));
         let membership = if_room(self.membership.map(membership_field));
@@ -307,7 +307,9 @@ impl<'a> MemberMeta<'a> {
         // The first three releases announce no version, but each of them has a different feature
         // level.
         let number = match self.level {
-            0 if self.required_fields().len() + level_field(LEVEL).len() < META_BYTES_MAX => {
+            0 if self.required_fields().len() + level_field(FEATURE_LEVEL).len()
+                < META_BYTES_MAX =>
+            {
                 "0.1.0"
             }
             1 => "0.2.0",
@@ -329,7 +331,7 @@ impl<'a> MemberMeta<'a> {
 
     /// Returns whether and how the member, which has this address, accepts tunnels.
     pub fn tunnel_host(&self, address: SocketAddr) -> Option<TunnelHost> {
-        let is_private = self.tunnels? == Tunnels::Required;
+        let is_private = self.tunnels? == TunnelMode::Required;
         Some(TunnelHost {
             address,
             is_private,
@@ -343,23 +345,23 @@ pub fn kind(meta: &[u8]) -> Kind {
 }
 
 /// Whether this is the metadata of an agent of this implementation.
-pub fn is_ours(meta: &[u8]) -> bool {
+pub fn is_agent(meta: &[u8]) -> bool {
     kind(meta) == Kind::Ours
 }
 
 /// Returns only [`MemberMeta::host_key`].
 pub fn host_key(meta: &[u8]) -> Option<Fingerprint> {
-    find_string(meta, HOST_KEY)?.parse().ok()
+    find_string(meta, HOST_KEY_FIELD_PREFIX)?.parse().ok()
 }
 
 /// Whether [`MemberMeta::tunnels`] is set, without parsing the other fields.
 pub fn accepts_tunnels(meta: &[u8]) -> bool {
-    str::from_utf8(meta).is_ok_and(|text| text.contains(TUNNELS))
+    str::from_utf8(meta).is_ok_and(|text| text.contains(TUNNELS_FIELD_PREFIX))
 }
 
 /// Returns only [`MemberMeta::membership`].
 pub fn membership(meta: &[u8]) -> Option<Membership> {
-    parse_membership(find_string(meta, CLUSTER)?)
+    parse_membership(find_string(meta, CLUSTER_FIELD_PREFIX)?)
 }
 
 /// Returns the identity of the cluster as the member of this name announces it.
@@ -376,7 +378,7 @@ fn find_string<'a>(meta: &'a [u8], start: &str) -> Option<&'a str> {
 
 /// Returns the part of the metadata by which a member announces this key.
 pub fn host_key_field(fingerprint: Fingerprint) -> String {
-    format!("{HOST_KEY}{fingerprint}\"")
+    format!("{HOST_KEY_FIELD_PREFIX}{fingerprint}\"")
 }
 
 fn level_field(level: u64) -> String {
@@ -387,7 +389,7 @@ fn membership_field(Membership { cluster, seeds }: Membership) -> String {
     let cluster = cluster
         .map(|cluster| cluster.to_string())
         .unwrap_or_default();
-    format!("{CLUSTER}{cluster:0>16}-{seeds:08x}\"")
+    format!("{CLUSTER_FIELD_PREFIX}{cluster:0>16}-{seeds:08x}\"")
 }
 
 fn parse_membership(text: &str) -> Option<Membership> {

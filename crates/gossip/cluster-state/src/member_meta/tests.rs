@@ -9,7 +9,7 @@ fn complete(cluster_name: &str) -> MemberMeta<'_> {
     MemberMeta {
         zone: "eu-west-1a",
         region: "eu-west-1",
-        tunnels: Some(Tunnels::Required),
+        tunnels: Some(TunnelMode::Required),
         host_key: Some(Fingerprint([7; 16])),
         started: Some(Timestamp::EPOCH.plus(Duration::from_secs(1_798_296_073))),
         version: Some(Version {
@@ -135,7 +135,7 @@ fn locality_needs_valid_names() {
 #[test]
 fn overlong_cluster_name_is_rejected() {
     let encode = |length| MemberMeta::new(&"x".repeat(length)).encode();
-    assert!(is_ours(&encode(450).unwrap()));
+    assert!(is_agent(&encode(450).unwrap()));
     assert!(encode(512).is_err());
 }
 

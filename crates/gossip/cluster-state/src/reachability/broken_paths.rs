@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use crate::{
-    reachability::failure,
+    reachability::connect_error,
     status::{ClosedPath, ClusterStatus, UnreachablePeer},
 };
 
@@ -39,7 +39,7 @@ pub async fn watch(
     let (mut failed, mut unanswered) = (BTreeSet::new(), BTreeSet::new());
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        unanswered.extend(gossip.take_unanswered().await);
+        unanswered.extend(gossip.take_missed_pings().await);
         let mut doubted = &failed | &unanswered;
         while let Ok(name) = unreached_rx.try_recv() {
             doubted.insert(name);
@@ -47,7 +47,7 @@ pub async fn watch(
         let tests = doubted
             .iter()
             .take(PEERS_MAX)
-            .map(|name| test(&gossip, name));
+            .map(|name| test_path(&gossip, name));
         let mut peers: Vec<_> = join_all(tests).await.into_iter().flatten().collect();
         // A single failure may be a restart of the agent.
         let before = std::mem::replace(&mut failed, names(&peers));
@@ -68,9 +68,9 @@ fn names(peers: &[UnreachablePeer]) -> BTreeSet<String> {
     peers.iter().map(|path| path.peer.clone()).collect()
 }
 
-async fn test(gossip: &Handle, name: &str) -> Option<UnreachablePeer> {
+async fn test_path(gossip: &Handle, name: &str) -> Option<UnreachablePeer> {
     let address = gossip.member(name)?.addr;
-    let reason = failure(TcpStream::connect(address)).await?;
+    let reason = connect_error(TcpStream::connect(address)).await?;
     Some(UnreachablePeer {
         peer: name.to_owned(),
         address,

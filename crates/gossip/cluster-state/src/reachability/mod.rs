@@ -35,7 +35,7 @@ use self::problems::{broken_paths_from, unreachable_address};
 use crate::status::{Reachability, ReachabilityState, UnreachableInstance};
 use crate::{
     member_meta,
-    peer_query::{Question, Topic},
+    peer_query::{PeerQuery, QueryTopic},
 };
 use net::half_open;
 use routes::{View, is_loopback};
@@ -96,7 +96,7 @@ pub struct Tester {
 
 impl Tester {
     /// Describes the host that has this catalog and these members.
-    pub fn of(catalog: &Snapshot, members: &[Member]) -> Self {
+    pub fn from_catalog(catalog: &Snapshot, members: &[Member]) -> Self {
         let name = &*catalog.hostname;
         let own = members.iter().find(|member| member.name == name);
         let membership = own.and_then(|own| member_meta::membership(&own.meta));
@@ -174,7 +174,9 @@ fn endpoints_of(service: &Service) -> impl Iterator<Item = AnnouncedEndpoint> {
 }
 
 /// Awaits a connection attempt with a timeout, and returns the error message if it fails.
-pub(crate) async fn failure<T>(connecting: impl Future<Output = io::Result<T>>) -> Option<String> {
+pub(crate) async fn connect_error<T>(
+    connecting: impl Future<Output = io::Result<T>>,
+) -> Option<String> {
     match timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(Ok(_)) => None,
         Ok(Err(error)) => Some(error.to_string()),
@@ -184,16 +186,16 @@ pub(crate) async fn failure<T>(connecting: impl Future<Output = io::Result<T>>) 
 
 /// Asks a peer to test whether it can connect to the sender.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct ReachQuestion {
+pub struct ReachQuery {
     /// The sender's gossip address; `None` to use the one in the member list.
     pub(crate) address: Option<SocketAddr>,
     pub(crate) name: String,
 }
 
-impl Question for ReachQuestion {
-    const TOPIC: Topic = Topic::Reach;
+impl PeerQuery for ReachQuery {
+    const TOPIC: QueryTopic = QueryTopic::Reach;
     const TIMEOUT: Duration = REPORT_TIMEOUT;
-    type Answer = ReachReport;
+    type Response = ReachReport;
 
     /// The address travels as plain text, and the name in the header of the message.
     fn encode(&self) -> Bytes {
@@ -213,11 +215,11 @@ impl Question for ReachQuestion {
 /// Returns the handler for other hosts' test requests. It blocks until the connections are tested.
 /// `unreached_tx` gets the names of the hosts with instances that fail a test, for
 /// [`crate::reachability::broken_paths`].
-pub fn answerer(
+pub fn query_handler(
     gossip: memberlist::Handle,
     unreached_tx: mpsc::Sender<String>,
     view_rx: watch::Receiver<Arc<View>>,
-) -> impl Fn(ReachQuestion) -> Option<ReachReport> {
+) -> impl Fn(ReachQuery) -> Option<ReachReport> {
     let tests = Semaphore::new(TESTS_MAX);
     move |question| {
         let name = question.name.as_str();
@@ -227,23 +229,23 @@ pub fn answerer(
         let view = view_rx.borrow().clone();
         let all = direct_endpoints(&view, name);
         let chosen = all.sample(&mut rand::rng(), ENDPOINTS_MAX).cloned();
-        let test = test(address, chosen.collect());
+        let test = test_reachability(address, chosen.collect());
         let mut report = tokio::runtime::Handle::current().block_on(test);
         if !report.is_success() && has_instances(&view.catalog, name) {
             // If the queue is full, the host's next request reports the failure again.
             let _ = unreached_tx.try_send(name.to_owned());
         }
         let members = gossip.members_changed().borrow().clone();
-        report.tester = Some(Tester::of(&view.catalog, &members));
+        report.tester = Some(Tester::from_catalog(&view.catalog, &members));
         Some(report)
     }
 }
 
-async fn test(address: SocketAddr, endpoints: Vec<AnnouncedEndpoint>) -> ReachReport {
+async fn test_reachability(address: SocketAddr, endpoints: Vec<AnnouncedEndpoint>) -> ReachReport {
     let mut tests = JoinSet::new();
     for endpoint in endpoints {
         tests.spawn(async move {
-            let reason = failure(half_open::test(endpoint.address)).await?;
+            let reason = connect_error(half_open::probe(endpoint.address)).await?;
             Some(UnreachableEndpoint {
                 id: endpoint.id,
                 service: endpoint.service,
@@ -254,7 +256,7 @@ async fn test(address: SocketAddr, endpoints: Vec<AnnouncedEndpoint>) -> ReachRe
     }
     // Use a full connection for gossip: members log a reset as an error, but recognise a connection
     // without a message as a test.
-    let gossip = failure(TcpStream::connect(address)).await;
+    let gossip = connect_error(TcpStream::connect(address)).await;
     let mut instances: Vec<UnreachableEndpoint> =
         tests.join_all().await.into_iter().flatten().collect();
     instances.sort_by_key(|instance| instance.endpoint);
@@ -348,7 +350,7 @@ mod tests {
             {"Type":"tcp","Port":32768,"ServicePort":9500,"IP":"10.0.0.2"},
             {"Type":"tunnel-tcp-9501","Port":80,"ServicePort":0,"IP":"172.17.0.2"}]}"#;
         let record = catalog::json::decode_service(record.as_bytes()).unwrap();
-        let (mut state, mut now) = (catalog::State::new("a", "lab"), crate::writer::now());
+        let (mut state, mut now) = (catalog::CatalogState::new("a", "lab"), crate::writer::now());
         now.wall = record.updated;
         state.apply(record, catalog::Author::Own, now).unwrap();
         for (is_own_private, is_private, count) in
@@ -362,7 +364,7 @@ mod tests {
                     is_private,
                 }),
             );
-            let mut view = View::of(state.snapshot().clone());
+            let mut view = View::from_snapshot(state.snapshot().clone());
             Arc::make_mut(&mut view.host).is_private = is_own_private;
             assert_eq!(direct_endpoints(&view, "b").len(), count);
         }
@@ -381,7 +383,7 @@ mod tests {
             id: address.port().to_string(),
             service: "web".to_owned(),
         };
-        let report = test(open, vec![endpoint(open), endpoint(closed)]).await;
+        let report = test_reachability(open, vec![endpoint(open), endpoint(closed)]).await;
         assert_eq!(report.gossip, None);
         let [refusal] = &report.instances[..] else {
             panic!("{report:?}");
@@ -397,7 +399,7 @@ mod tests {
 
     #[test]
     fn messages_of_released_versions_survive() {
-        use sys::released::{assert_messages_survive, gossip};
+        use sys::release_fixtures::{assert_messages_survive, gossip};
         assert_messages_survive::<ReachReport>(gossip("reach-answer"));
     }
 }

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use net::bind_address;
-use problem::{Problem, Reporter, shell_word};
-use sys::text::at_most;
+use problem::{Problem, Reporter, shell_quote};
+use sys::text::format_list_up_to;
 use tokio::sync::watch;
 
 use crate::status::{ClosedPath, ClusterStatus, UnreachableInstance, UnreachablePeer};
@@ -23,11 +23,12 @@ pub async fn report(own: String, mut status_rx: watch::Receiver<ClusterStatus>) 
 
 fn problems(own: &str, status: &ClusterStatus) -> Vec<Problem> {
     let peers = status.unreachable_peers.iter();
-    let closed = ["from_peer", "to_peer"].map(|direction| udp(&status.udp_closed, direction));
+    let closed =
+        ["from_peer", "to_peer"].map(|direction| udp_problem(&status.udp_closed, direction));
     (status.reachability.problem.clone().into_iter())
         .chain(peers.map(|peer| broken_path(own, peer)))
         .chain(closed.into_iter().flatten())
-        .chain(status.unreachable_instances.iter().map(instance))
+        .chain(status.unreachable_instances.iter().map(instance_problem))
         .collect()
 }
 
@@ -50,7 +51,7 @@ pub(crate) fn unreachable_address(address: SocketAddr, reason: &str) -> Problem 
 
 /// Adapts the problem from [`unreachable_address`] to a detached host. It is a failure only if the
 /// host has instances, and otherwise a warning.
-pub(crate) fn detached(problem: Problem, has_instances: bool) -> Problem {
+pub(crate) fn for_detached_host(problem: Problem, has_instances: bool) -> Problem {
     let cause = format!(
         "{}; this host can use services, but cannot provide any",
         problem.cause
@@ -59,7 +60,7 @@ pub(crate) fn detached(problem: Problem, has_instances: bool) -> Problem {
     if has_instances {
         problem
     } else {
-        problem.demoted()
+        problem.into_warning()
     }
 }
 
@@ -71,7 +72,10 @@ pub(crate) fn broken_paths_from(
     address: SocketAddr,
     reason: &str,
 ) -> Problem {
-    let (peers, port) = (at_most(peers.iter().copied(), PEERS_MAX), address.port());
+    let (peers, port) = (
+        format_list_up_to(peers.iter().copied(), PEERS_MAX),
+        address.port(),
+    );
     Problem::warning(
         "network",
         format!("only some hosts can connect to {address}"),
@@ -97,10 +101,10 @@ fn broken_path(own: &str, path: &UnreachablePeer) -> Problem {
 }
 
 /// Returns one problem for all peers with which datagrams are lost in this direction.
-fn udp(closed: &[ClosedPath], direction: &str) -> Option<Problem> {
+fn udp_problem(closed: &[ClosedPath], direction: &str) -> Option<Problem> {
     let closed = closed.iter().filter(|path| path.direction == direction);
     let port = closed.clone().next()?.address.port();
-    let peers = at_most(closed.map(|path| &path.peer), PEERS_MAX);
+    let peers = format_list_up_to(closed.map(|path| &path.peer), PEERS_MAX);
     let (summary, host) = match direction {
         "to_peer" => (
             "UDP from this host does not reach some peers",
@@ -116,9 +120,9 @@ fn udp(closed: &[ClosedPath], direction: &str) -> Option<Problem> {
 
 /// Returns the problem of an instance that peers cannot connect to. The testing peer differs from
 /// round to round, so only the cause names it.
-fn instance(instance: &UnreachableInstance) -> Problem {
+fn instance_problem(instance: &UnreachableInstance) -> Problem {
     let (service, id, endpoint) = (&instance.service, &instance.id, instance.endpoint);
-    let (ip, port) = (shell_word(&endpoint.ip().to_string()), endpoint.port());
+    let (ip, port) = (shell_quote(&endpoint.ip().to_string()), endpoint.port());
     let summary = format!("{service} {id}: other hosts cannot connect to {endpoint}");
     Problem::failed("services", summary)
         .about(id)

@@ -44,7 +44,7 @@ impl Replica {
         let has_go_peer = self.go_members.iter().any(|member| member != name);
         let buried_after = last_heard.filter(|_| has_go_peer);
         let host = self.snapshot().hosts.get(name);
-        let records = host.into_iter().flat_map(|host| host.written());
+        let records = host.into_iter().flat_map(|host| host.origin_records());
         let existing = records.filter(|record| {
             !record.is_tombstone() || buried_after.is_some_and(|time| record.updated > time)
         });
@@ -101,7 +101,7 @@ mod tests {
             let record = format!(
                 r#"{{"ID":"{id}","Name":"web","Hostname":"b","Status":{status},"Updated":"{updated}"}}"#
             );
-            replica.remote(json::decode_service(record.as_bytes()).unwrap(), now);
+            replica.merge_remote(json::decode_service(record.as_bytes()).unwrap(), now);
         }
         let dead = Member {
             state: NodeState::Dead,

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{Now, Service, Status, Timestamp, Traits};
+use catalog::{Now, Service, Status, Tags, Timestamp};
 use sys::backoff::Backoff;
 
 use super::{InstanceKey, Replica};
@@ -42,7 +42,7 @@ impl GoReloads {
         let previous = self.0.remove(key);
         let (mut delays, earlier) =
             previous.map_or((DELAYS, None), |reload| (reload.delays, reload.due));
-        let due = now + delays.next_pause();
+        let due = now + delays.next_delay();
         let reload = Reload {
             delays,
             changed_at: now,
@@ -63,7 +63,7 @@ impl GoReloads {
             if reload.due.is_some_and(|due| due <= now) {
                 let is_repeated = std::mem::take(&mut reload.is_repeated);
                 reload.due =
-                    is_repeated.then(|| now + reload.delays.next_pause().max(REPEAT_AFTER));
+                    is_repeated.then(|| now + reload.delays.next_delay().max(REPEAT_AFTER));
                 keys.push(key.clone());
             }
         }
@@ -90,7 +90,7 @@ impl Replica {
             hostname: self.hostname.clone(),
             status: Status::Tombstone,
             ports: None,
-            traits: Traits::default(),
+            traits: Tags::default(),
             ..Service::clone(moved)
         };
         self.publish(tombstone, now, Timestamp::EPOCH);
@@ -104,13 +104,13 @@ mod tests {
     use super::*;
     use crate::{
         member_meta::Kind,
-        replica::tests::Observed,
+        replica::tests::TestReplica,
         test_cluster::{now, service},
     };
 
     /// Runs an hour in which the address changes at these seconds. Returns the seconds of the tombstones.
     fn reloads(peer: Kind, changes_at: impl Fn(u64) -> bool) -> Vec<u64> {
-        let mut replica = Observed::new("me", "c", [], now(0));
+        let mut replica = TestReplica::new("me", "c", [], now(0));
         replica.member_up("peer", peer, now(0));
         replica.joined(now(0));
         let (mut host, mut reloads) = (1, Vec::new());
@@ -124,7 +124,7 @@ mod tests {
                 port: 5432,
                 service_port: 10_432,
                 ip: format!("10.0.0.{host}"),
-                access: catalog::Access::Public,
+                access: catalog::PortAccess::Public,
                 claim_state: catalog::ClaimState::Holding,
             }]);
             let update = LocalUpdate::Present {

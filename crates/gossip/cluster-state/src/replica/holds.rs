@@ -18,7 +18,7 @@ pub const HOLDS_MAX: usize = 256;
 
 /// A command that starts, renews or ends the hold on a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum HoldOrder {
+pub enum HoldOperation {
     /// Start or renew the hold.
     Take {
         /// IDs of the instances that the hold does not cover.
@@ -43,15 +43,15 @@ pub(super) struct Hold {
 
 impl Replica {
     /// Starts, renews or ends the hold of a service.
-    pub(crate) fn order_hold(
+    pub(crate) fn apply_hold_command(
         &mut self,
         service: &str,
-        order: HoldOrder,
+        order: HoldOperation,
         now: Now,
     ) -> Result<(), TooManyHolds> {
         let index = self.holds.iter().position(|hold| hold.service == service);
         let previous = index.map(|index| self.holds.swap_remove(index));
-        if let HoldOrder::Take { except } = order {
+        if let HoldOperation::Take { except } = order {
             if self.holds.len() >= HOLDS_MAX {
                 return Err(TooManyHolds);
             }

@@ -6,7 +6,7 @@
 use catalog::Now;
 
 use super::{InstanceKey, Replica};
-use crate::drains::{DrainOrder, HostDrain};
+use crate::drains::{DrainOperation, HostDrain};
 
 impl Replica {
     /// Restores the drain of the host that the previous agent stored. Call it after [`Self::with_drains`].
@@ -22,14 +22,14 @@ impl Replica {
     }
 
     /// Starts or ends the drain of the whole host. Drains of single instances are not affected.
-    pub fn order_host_drain(&mut self, order: DrainOrder, now: Now) {
+    pub fn apply_host_drain_command(&mut self, order: DrainOperation, now: Now) {
         let drain = match order {
-            DrainOrder::Drain { timeout } => {
+            DrainOperation::Drain { timeout } => {
                 let until = timeout.map(|timeout| now.wall.plus(timeout));
                 Some(HostDrain { until })
             }
-            DrainOrder::Undrain if self.host_drain().is_none() => return,
-            DrainOrder::Undrain => None,
+            DrainOperation::Undrain if self.host_drain().is_none() => return,
+            DrainOperation::Undrain => None,
         };
         self.drains.set_host(drain, now);
         let keys = self.instances.keys();

@@ -10,29 +10,29 @@ use std::{
 
 use catalog::{AddressChange, Author, ClaimState, Now, Service, Status, Timestamp};
 use discovery::static_file;
-use routes::{Program, RESERVED_FOR};
+use routes::{RESERVED_FOR, Workload};
 
 use super::{InstanceKey, RecordBroadcast, Replica, key_of};
-use crate::drains::DrainOrder;
+use crate::drains::DrainOperation;
 use health::LocalUpdate;
 
 /// Window after a crash in which other instances may have crashed too, while each host still saw
 /// the others' instances as alive.
-const CRASH_TOGETHER: Duration = Duration::from_secs(2);
+const SIMULTANEOUS_CRASH_WINDOW: Duration = Duration::from_secs(2);
 
 /// Maximum number of names remembered for one container.
 const CONTAINER_NAMES_MAX: usize = 8;
 
 /// Refresh interval of unchanged records, if a peer needs refreshes: Go peers forget records
 /// without a new timestamp after 80 s (Go Sidecar refreshes every 60 s).
-const REFRESH_EVERY: Duration = Duration::from_secs(60);
-/// Jitter: refresh intervals are up to this much shorter than [`REFRESH_EVERY`], so that records
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+/// Jitter: refresh intervals are up to this much shorter than [`REFRESH_INTERVAL`], so that records
 /// discovered together are not all refreshed at once.
 const REFRESH_SPREAD: Duration = Duration::from_secs(10);
 
 /// The state of a local instance after a drain or undrain command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Commanded {
+pub struct DrainResult {
     /// Name of the service.
     pub name: String,
     /// Host that announces the instance.
@@ -156,10 +156,10 @@ impl LocalInstances {
 }
 
 impl LocalInstance {
-    pub(super) fn program(&self) -> Program<'_> {
+    pub(super) fn program(&self) -> Workload<'_> {
         match self.is_static {
-            true => Program::Static,
-            false => Program::Named(&self.container_names),
+            true => Workload::Static,
+            false => Workload::Named(&self.container_names),
         }
     }
 
@@ -220,7 +220,7 @@ impl LocalInstance {
     }
 
     /// Whether the instance is announced with a live record rather than a tombstone.
-    pub(super) fn is_shown(&self) -> bool {
+    pub(super) fn is_announced(&self) -> bool {
         self.crash.is_none() || self.is_last
     }
 
@@ -232,7 +232,7 @@ impl LocalInstance {
 
 impl Replica {
     /// Whether the status of any instance is unknown both to its check and to the cluster.
-    pub fn is_undecided(&self) -> bool {
+    pub fn has_unknown_status(&self) -> bool {
         let unchecked = self.instances.iter().filter(|(_, own)| !own.checked);
         let mut records = unchecked.map(|((host, id), _)| self.state.record(host, id));
         records.any(|stored| {
@@ -241,7 +241,7 @@ impl Replica {
     }
 
     /// Handles an update from this host's own discovery and health checks.
-    pub fn local(&mut self, update: LocalUpdate, now: Now) {
+    pub fn handle_local_update(&mut self, update: LocalUpdate, now: Now) {
         match update {
             LocalUpdate::Present {
                 service,
@@ -274,7 +274,7 @@ impl Replica {
                 }
             }
             LocalUpdate::Listed(source) => {
-                self.awaited.remove(&source);
+                self.pending_sources.remove(&source);
                 self.remove_stale_records(now);
             }
         }
@@ -307,7 +307,7 @@ impl Replica {
         let can_stay_last = can_serve || (crash.is_some() && previous_crash.is_some());
         let is_last = can_stay_last && previous.is_some_and(|own| own.is_last);
         let is_found_at_start =
-            previous.map_or_else(|| !self.settled(), |own| own.is_found_at_start);
+            previous.map_or_else(|| !self.is_startup_complete(), |own| own.is_found_at_start);
         let first_created = previous.map_or(service.created, |own| {
             own.first_created.min(service.created)
         });
@@ -318,7 +318,7 @@ impl Replica {
         }
         let is_new = previous.is_none();
         let own = LocalInstance {
-            is_static: static_file::is_target(&service),
+            is_static: static_file::is_static_record(&service),
             container_names,
             service,
             checked,
@@ -340,7 +340,7 @@ impl Replica {
             // A drain ends with the container.
             self.drains.forget(&key);
         }
-        self.drains.claim(&key);
+        self.drains.mark_found(&key);
         // The cluster may hold a record from a previous run.
         if let Some(stored) = self.state.record(&key.0, &key.1).cloned()
             && self.is_older_than_known(&key, &stored)
@@ -376,19 +376,24 @@ impl Replica {
     /// Starts or ends the drain of an instance of this host. While it drains, its checks do not
     /// count; afterwards it returns to the status of its check. Returns `None` if this host has no
     /// such instance.
-    pub fn order_drain(&mut self, id: &str, order: DrainOrder, now: Now) -> Option<Commanded> {
+    pub fn apply_drain_command(
+        &mut self,
+        id: &str,
+        order: DrainOperation,
+        now: Now,
+    ) -> Option<DrainResult> {
         let key = self.own_keys(id).into_iter().next()?;
         let until = match order {
-            DrainOrder::Drain { timeout } => {
+            DrainOperation::Drain { timeout } => {
                 let until = timeout.map(|timeout| now.wall.plus(timeout));
                 self.drains.start(key.clone(), until, now);
                 until
             }
-            DrainOrder::Undrain if self.drains.has(&key) => {
+            DrainOperation::Undrain if self.drains.has(&key) => {
                 self.drains.end(&key);
                 None
             }
-            DrainOrder::Undrain => return self.drain_status(&key, None),
+            DrainOperation::Undrain => return self.drain_status(&key, None),
         };
         self.announce(&key, now);
         self.drain_status(&key, until)
@@ -409,7 +414,7 @@ impl Replica {
         keys
     }
 
-    fn drain_status(&self, key: &InstanceKey, until: Option<Timestamp>) -> Option<Commanded> {
+    fn drain_status(&self, key: &InstanceKey, until: Option<Timestamp>) -> Option<DrainResult> {
         let own = self.instances.get(key)?;
         let status = match own.checked {
             _ if self.is_drained(key) || self.is_held(&own.service) => Status::Draining,
@@ -417,7 +422,7 @@ impl Replica {
             true => own.service.status,
             false => Status::Unknown,
         };
-        Some(Commanded {
+        Some(DrainResult {
             name: own.service.name.clone(),
             hostname: key.0.clone(),
             status,
@@ -427,15 +432,15 @@ impl Replica {
     }
 
     /// The record of an instance of this host, once it has its final status.
-    pub fn settled_record(&self, id: &str) -> Option<&Arc<Service>> {
+    pub fn final_record(&self, id: &str) -> Option<&Arc<Service>> {
         let key = self.own_keys(id).into_iter().next()?;
         let record = self.state.record(&key.0, &key.1);
-        record.filter(|_| self.joined && !self.drains.in_step(&key))
+        record.filter(|_| self.joined && !self.drains.is_in_first_undrain_step(&key))
     }
 
     /// Writes tombstones for all instances that this host announces. The record of a crash stays, so that the next agent
     /// can tell it from a stop.
-    pub fn farewell(&mut self, now: Now) {
+    pub fn deregister_all(&mut self, now: Now) {
         self.refreshes.clear();
         for (key, own) in std::mem::take(&mut self.instances).all {
             if own.crash.is_none() {
@@ -457,7 +462,7 @@ impl Replica {
 
     /// Re-announces the instances that only serve or stay listed as the last of their service,
     /// after other instances may have changed.
-    pub fn review_last(&mut self, now: Now) {
+    pub fn review_last_instances(&mut self, now: Now) {
         if self.effects.changes.is_empty() {
             return;
         }
@@ -470,7 +475,7 @@ impl Replica {
 
     /// Decides whether a stopping, paused or held instance must keep serving, or a crashed one
     /// stays listed, because its service has no other instance.
-    fn decide_last(&mut self, key: &InstanceKey, now: Now) {
+    fn decide_if_last(&mut self, key: &InstanceKey, now: Now) {
         let stored = self.state.record(&key.0, &key.1);
         let buried_at = stored.filter(|stored| stored.is_tombstone());
         let buried_at = buried_at.map(|stored| stored.updated);
@@ -485,7 +490,7 @@ impl Replica {
             let left = if is_over {
                 Duration::ZERO
             } else {
-                CRASH_TOGETHER
+                SIMULTANEOUS_CRASH_WINDOW
             };
             crash.settled_at = Some(now.monotonic + left);
         }
@@ -514,14 +519,14 @@ impl Replica {
             // Wait for the join: the cluster may know the instance's status, age and drain better.
             return;
         }
-        self.decide_last(key, now);
+        self.decide_if_last(key, now);
         let Some(own) = self.instances.get(key) else {
             return;
         };
         if let Some(crash) = own.crash
-            && !own.is_shown()
+            && !own.is_announced()
         {
-            return self.end_crashed(key, crash, now);
+            return self.write_crash_tombstone(key, crash, now);
         }
         let stored = self.live_record(key).cloned();
         let was_draining = stored
@@ -544,9 +549,9 @@ impl Replica {
         };
         // Go Sidecar ignores a change from `Draining` to `Alive`, so for it an instance returns by way of `Unknown`.
         let status = match status {
-            Status::Alive if self.drains.in_step(key) => Status::Unknown,
+            Status::Alive if self.drains.is_in_first_undrain_step(key) => Status::Unknown,
             Status::Alive if was_draining && self.needs_refresh(key) => {
-                let has_begun_step = self.drains.step(key, now);
+                let has_begun_step = self.drains.start_undrain_round(key, now);
                 if has_begun_step {
                     Status::Unknown
                 } else {
@@ -587,7 +592,7 @@ impl Replica {
 
     /// Writes the tombstone of a crashed instance. If it stayed listed for long, the reservation of
     /// its ports has already expired.
-    fn end_crashed(&mut self, key: &InstanceKey, crash: CrashedInstance, now: Now) {
+    fn write_crash_tombstone(&mut self, key: &InstanceKey, crash: CrashedInstance, now: Now) {
         let reserved_until = crash.settled_at.map(|at| at + RESERVED_FOR);
         if reserved_until.is_none_or(|until| now.monotonic < until) {
             return self.write_tombstone(key, Timestamp::EPOCH, now);
@@ -612,15 +617,15 @@ impl Replica {
             .max(dropped)
             .map_or(newer_than, |stamp| newer_than.max(stamp));
         let updated = now.wall.max(newer_than.next());
-        self.last_stamp = self.last_stamp.max(updated);
+        self.last_timestamp = self.last_timestamp.max(updated);
         let record = Arc::new(Service { updated, ..record });
         // Compare with the stored record before `apply` replaces it.
-        let brief = self.is_brief(&record);
+        let brief = self.is_status_only_change(&record);
         let is_new = self.apply(record.clone(), Author::Own, now);
         if is_new {
             self.effects.broadcasts.push(RecordBroadcast {
                 record,
-                brief,
+                is_status_only: brief,
                 received: None,
             });
         }
@@ -631,7 +636,7 @@ impl Replica {
         if let Some(stored) = self.live_record(key) {
             let tombstone = self.with_final_claim_states(tombstone_of(stored));
             if let Some(own) = self.instances.get(key) {
-                let container = Program::Named(&own.container_names);
+                let container = Workload::Named(&own.container_names);
                 self.local_claims
                     .note_end(&tombstone, container, now.monotonic);
             }
@@ -652,13 +657,13 @@ fn tombstone_of(record: &Service) -> Service {
     }
 }
 
-/// Returns [`REFRESH_EVERY`] minus a share of [`REFRESH_SPREAD`] that depends only on the ID.
+/// Returns [`REFRESH_INTERVAL`] minus a share of [`REFRESH_SPREAD`] that depends only on the ID.
 pub(super) fn refresh_interval(id: &str) -> Duration {
-    REFRESH_EVERY - REFRESH_SPREAD.mul_f64(spread(id))
+    REFRESH_INTERVAL - REFRESH_SPREAD.mul_f64(jitter_fraction(id))
 }
 
 /// A number from 0 to 1 that depends only on the ID.
-pub(super) fn spread(id: &str) -> f64 {
+pub(super) fn jitter_fraction(id: &str) -> f64 {
     let hash = id.bytes().fold(0_u32, |sum, byte| {
         sum.wrapping_mul(31).wrapping_add(byte.into())
     });

@@ -41,25 +41,25 @@ use std::{
 
 use bytes::Bytes;
 use catalog::{
-    Author, Buckets, Change, FUTURE_STAMP_MAX, Locality, MergeOutcome, Now, Protocol, Rejected,
-    Service, State, Timestamp, TunnelHost,
+    Author, Buckets, CatalogState, Change, FUTURE_TIMESTAMP_MAX, Locality, MergeOutcome, Now,
+    Protocol, RecordRejection, Service, Timestamp, TunnelHost,
 };
 use routes::LocalClaims;
 
 use self::{
     go_reloads::GoReloads,
     holds::Hold,
-    local_instances::{LocalInstance, LocalInstances, refresh_interval, spread},
+    local_instances::{LocalInstance, LocalInstances, jitter_fraction, refresh_interval},
     name_conflict::NameConflict,
-    restart_records::{Start, Uptime},
+    restart_records::{AgentStart, Uptime},
 };
 pub use self::{
-    holds::{HOLDS_MAX, HoldOrder, TooManyHolds},
-    local_instances::Commanded,
+    holds::{HOLDS_MAX, HoldOperation, TooManyHolds},
+    local_instances::DrainResult,
 };
 use crate::{
     cluster_time::ClockOffset,
-    drains::{Drain, DrainOrder, Drains, InstanceKey},
+    drains::{Drain, DrainOperation, Drains, InstanceKey},
     member_meta::Kind,
     readiness::PEERS_RETURN_MAX,
 };
@@ -78,7 +78,7 @@ pub struct RecordBroadcast {
     /// The whole record.
     pub record: Arc<Service>,
     /// Only the status and the timestamp are new, and all receivers understand a status update.
-    pub brief: bool,
+    pub is_status_only: bool,
     /// The message that brought the record, if it was accepted unchanged: it is relayed as
     /// received.
     pub received: Option<Bytes>,
@@ -94,23 +94,23 @@ impl Deref for RecordBroadcast {
 
 /// Effects of one input, for the state machine to carry out.
 #[derive(Debug, Default)]
-pub struct Effects {
+pub struct ReplicaEffects {
     /// Records to broadcast, oldest first.
     pub broadcasts: Vec<RecordBroadcast>,
     /// Changes visible to readers.
     pub changes: Vec<Change>,
     /// Rejected records, with the reason.
-    pub rejected: Vec<(Arc<Service>, Rejected)>,
+    pub rejected: Vec<(Arc<Service>, RecordRejection)>,
     /// Records under this host's name that another live agent announces.
     pub foreign: Vec<Arc<Service>>,
     /// IDs of the instances whose drain has timed out.
-    pub returned: Vec<String>,
+    pub undrained: Vec<String>,
 }
 
 /// The catalog's state, and the instances of this host.
 #[derive(Debug)]
 pub struct Replica {
-    state: State,
+    state: CatalogState,
     hostname: String,
     instances: LocalInstances,
     /// Next refresh of each instance that needs one, soonest first.
@@ -130,18 +130,18 @@ pub struct Replica {
     sole_owner_since: Timestamp,
     name_conflict: Option<NameConflict>,
     /// This agent's start time as announced in its metadata, if the metadata had space for it.
-    start: Option<Start>,
+    start: Option<AgentStart>,
     uptime: Option<Uptime>,
     /// Newest timestamp issued or received for an own record since this host's time last went back.
-    last_stamp: Timestamp,
+    last_timestamp: Timestamp,
     /// Newest timestamp issued before this host's time ever went back. A record that is not newer
     /// may be an echo of one of this host's own, regardless of the records announced since.
-    echo_stamp_max: Timestamp,
+    echo_timestamp_max: Timestamp,
     /// Offset from this host's time to the cluster's time, against which peers' timestamps are
     /// validated.
-    judged_by: ClockOffset,
+    cluster_time_offset: ClockOffset,
     /// Discovery sources that have not completed their first listing.
-    awaited: BTreeSet<SourceName>,
+    pending_sources: BTreeSet<SourceName>,
     /// Go Sidecar members, which need records to be refreshed periodically.
     go_members: BTreeSet<String>,
     go_reloads: GoReloads,
@@ -152,7 +152,7 @@ pub struct Replica {
     /// Whether peers that this agent has not met yet may still route to the instances of the previous one.
     awaits_peers: bool,
     /// Effects of the current input. The caller takes them after each input.
-    pub(crate) effects: Effects,
+    pub(crate) effects: ReplicaEffects,
 }
 
 impl Replica {
@@ -164,10 +164,10 @@ impl Replica {
         awaited: impl IntoIterator<Item = SourceName>,
         now: Now,
     ) -> Self {
-        let mut state = State::new(hostname, cluster_name);
-        state.member_up(hostname, Kind::Ours.upkeep(), now);
+        let mut state = CatalogState::new(hostname, cluster_name);
+        state.member_up(hostname, Kind::Ours.expiry_policy(), now);
         Self {
-            awaited: awaited.into_iter().collect(),
+            pending_sources: awaited.into_iter().collect(),
             joined: false,
             ..Self::resumed(state, now)
         }
@@ -175,7 +175,7 @@ impl Replica {
 
     /// Creates a replica with the records in `state`, as seen from this host. It behaves like one
     /// that joined its cluster long ago.
-    pub fn resumed(state: State, now: Now) -> Self {
+    pub fn resumed(state: CatalogState, now: Now) -> Self {
         let hostname = state.snapshot().hostname.to_string();
         Self {
             state,
@@ -192,16 +192,16 @@ impl Replica {
             name_conflict: None,
             start: None,
             uptime: None,
-            last_stamp: now.wall,
-            echo_stamp_max: Timestamp::EPOCH,
-            judged_by: ClockOffset::default(),
-            awaited: BTreeSet::new(),
+            last_timestamp: now.wall,
+            echo_timestamp_max: Timestamp::EPOCH,
+            cluster_time_offset: ClockOffset::default(),
+            pending_sources: BTreeSet::new(),
             go_members: BTreeSet::new(),
             go_reloads: GoReloads::default(),
             joined: true,
             has_previous_run: false,
             awaits_peers: false,
-            effects: Effects::default(),
+            effects: ReplicaEffects::default(),
         }
     }
 
@@ -217,7 +217,7 @@ impl Replica {
 
     /// Returns the drains to store for the next agent, if they have changed since the last call.
     pub fn take_changed_drains(&mut self) -> Option<Vec<Drain>> {
-        self.drains.take_changed(self.settled())
+        self.drains.take_changed(self.is_startup_complete())
     }
 
     /// Name of this host, and of its node.
@@ -264,8 +264,8 @@ impl Replica {
     }
 
     /// Startup steps that are still pending before this host's view is complete.
-    pub fn awaited(&self) -> Vec<&'static str> {
-        let sources = self.awaited.iter().map(|source| match source {
+    pub fn pending_steps(&self) -> Vec<&'static str> {
+        let sources = self.pending_sources.iter().map(|source| match source {
             SourceName::Docker => "docker listing",
             SourceName::Kubernetes => "kubernetes listing",
             SourceName::Static => "static file",
@@ -282,7 +282,7 @@ impl Replica {
     }
 
     /// Ends the wait for the first join, successful or not.
-    pub fn joined(&mut self, now: Now) {
+    pub fn finish_first_join(&mut self, now: Now) {
         if self.joined {
             return;
         }
@@ -294,17 +294,20 @@ impl Replica {
         }
         self.remove_stale_records(now);
         for record in Vec::from_iter(self.state.records_of(&self.hostname).cloned()) {
-            self.doubt_if_before_boot(&record, now);
+            self.mark_unknown_if_before_boot(&record, now);
         }
     }
 
     /// Merges a record received from a peer.
-    pub fn remote(&mut self, record: impl Into<Arc<Service>>, now: Now) {
-        self.remote_by(Author::Peer, record.into(), now);
+    pub fn merge_remote(&mut self, record: impl Into<Arc<Service>>, now: Now) {
+        self.merge_remote_from(Author::Peer, record.into(), now);
     }
 
-    fn remote_by(&mut self, author: Author, record: Arc<Service>, now: Now) {
-        if let Err(why) = self.state.admit(&record, self.judged(now)) {
+    fn merge_remote_from(&mut self, author: Author, record: Arc<Service>, now: Now) {
+        if let Err(why) = self
+            .state
+            .check_timestamp(&record, self.to_cluster_time(now))
+        {
             self.effects.rejected.push((record, why));
             return;
         }
@@ -327,7 +330,7 @@ impl Replica {
     /// The sender knows these records already. A few changes are gossiped at once, in case they are
     /// new to other members. Many changes mean that this host has missed them and the other members
     /// have not.
-    pub fn exchanged(
+    pub fn merge_exchanged(
         &mut self,
         from: Option<&str>,
         records: Vec<impl Into<Arc<Service>>>,
@@ -343,7 +346,7 @@ impl Replica {
                 Some(from) if from == record.hostname => Author::Origin,
                 _ => Author::Peer,
             };
-            self.remote_by(author, record.clone(), now);
+            self.merge_remote_from(author, record.clone(), now);
             let stored = self.state.record(&key.0, &key.1);
             better.extend(stored.filter(|stored| stored.supersedes(&record)).cloned());
         }
@@ -356,11 +359,11 @@ impl Replica {
 
     /// Merges the records that this host has fetched as a follower. If they are the whole catalog,
     /// all other remote records are dropped, since their tombstones may have expired by now.
-    pub(crate) fn followed(&mut self, records: Vec<Service>, is_whole: bool, now: Now) {
+    pub(crate) fn merge_fetched(&mut self, records: Vec<Service>, is_whole: bool, now: Now) {
         let listed: BTreeSet<InstanceKey> = records.iter().map(key_of).collect();
         for record in records {
             // The origin cannot be asked to confirm a record.
-            self.remote_by(Author::Origin, Arc::new(record), now);
+            self.merge_remote_from(Author::Origin, Arc::new(record), now);
         }
         if !is_whole {
             return;
@@ -379,7 +382,7 @@ impl Replica {
 
     /// Merges all live records that a peer holds in some buckets. Returns the records that the peer
     /// lacks.
-    pub fn offered(
+    pub fn merge_offer(
         &mut self,
         from: &str,
         buckets: &Buckets,
@@ -388,7 +391,7 @@ impl Replica {
     ) -> Vec<Arc<Service>> {
         let records: Vec<Arc<Service>> = records.into_iter().map(Into::into).collect();
         let offered: BTreeSet<InstanceKey> = records.iter().map(|record| key_of(record)).collect();
-        let mut better = self.exchanged(Some(from), records, now);
+        let mut better = self.merge_exchanged(Some(from), records, now);
         let ours = self.state.snapshot().records_in(buckets);
         let lacking =
             ours.filter(|stored| !stored.is_tombstone() && !offered.contains(&key_of(stored)));
@@ -404,14 +407,14 @@ impl Replica {
             if is_first {
                 let keys: Vec<InstanceKey> = self.instances.keys().cloned().collect();
                 for key in keys {
-                    let within = GO_REFRESH_WITHIN.mul_f64(spread(&key.1));
+                    let within = GO_REFRESH_WITHIN.mul_f64(jitter_fraction(&key.1));
                     self.schedule_refresh(&key, now.monotonic + within);
                 }
             }
         } else {
             self.go_members.remove(name);
         }
-        let changes = self.state.member_up(name, kind.upkeep(), now);
+        let changes = self.state.member_up(name, kind.expiry_policy(), now);
         self.effects.changes.extend(changes);
     }
 
@@ -438,13 +441,13 @@ impl Replica {
         self.effects.changes.extend(self.state.expire(now));
         self.end_name_conflict(now);
         self.sweep_claims(now);
-        self.reach_start(now);
+        self.announce_if_start_reached(now);
         self.reload_go_members(now);
         if self.drains.is_host_due(now) {
-            self.order_host_drain(DrainOrder::Undrain, now);
+            self.apply_host_drain_command(DrainOperation::Undrain, now);
         }
-        let (over, steps) = self.drains.due(now);
-        self.effects.returned = over.iter().map(|(_, id)| id.clone()).collect();
+        let (over, steps) = self.drains.take_due(now);
+        self.effects.undrained = over.iter().map(|(_, id)| id.clone()).collect();
         for key in over.iter().chain(&steps) {
             self.announce(key, now);
         }
@@ -467,18 +470,18 @@ impl Replica {
     }
 
     /// Hosts that have reached a limit.
-    pub(crate) fn overloaded(&self) -> impl Iterator<Item = (&str, catalog::Load)> {
+    pub(crate) fn overloaded(&self) -> impl Iterator<Item = (&str, catalog::HostLoad)> {
         self.state.overloaded()
     }
 
     /// Sets the offset from this host's time to the cluster's time, against which peers' timestamps
     /// are validated.
-    pub fn judge_by(&mut self, exact: ClockOffset) {
-        self.judged_by = exact;
+    pub fn set_cluster_time_offset(&mut self, exact: ClockOffset) {
+        self.cluster_time_offset = exact;
     }
 
-    fn judged(&self, now: Now) -> Now {
-        let wall = self.judged_by.translate(now.wall);
+    fn to_cluster_time(&self, now: Now) -> Now {
+        let wall = self.cluster_time_offset.translate(now.wall);
         Now { wall, ..now }
     }
 
@@ -490,8 +493,8 @@ impl Replica {
     /// with timestamps that peers accept, even if these are lower than before. After a small
     /// correction, and for tombstones in any case, it announces only the records that would be
     /// lost.
-    pub fn time_moved(&mut self, moved: Option<ClockOffset>, now: Now) -> bool {
-        let limit = self.judged(now).wall.plus(FUTURE_STAMP_MAX);
+    pub fn handle_clock_jump(&mut self, moved: Option<ClockOffset>, now: Now) -> bool {
+        let limit = self.to_cluster_time(now).wall.plus(FUTURE_TIMESTAMP_MAX);
         let lost = |stored: &&Arc<Service>| stored.updated > limit;
         let own = self
             .instances
@@ -507,13 +510,13 @@ impl Replica {
         changes.retain(|change| !keys.contains(&key_of(&change.service)));
         if let Some(moved) = moved {
             self.sole_owner_since = moved.translate(self.sole_owner_since);
-            self.drains.time_moved(moved);
+            self.drains.handle_clock_jump(moved);
         }
-        if self.last_stamp > now.wall {
-            self.echo_stamp_max = self.echo_stamp_max.max(self.last_stamp);
-            self.last_stamp = now.wall;
+        if self.last_timestamp > now.wall {
+            self.echo_timestamp_max = self.echo_timestamp_max.max(self.last_timestamp);
+            self.last_timestamp = now.wall;
         }
-        self.start = self.start.map(|start| Start::new(start.time, now));
+        self.start = self.start.map(|start| AgentStart::new(start.time, now));
         for record in republished {
             self.publish(Service::clone(&record), now, Timestamp::EPOCH);
         }
@@ -554,7 +557,7 @@ impl Replica {
     }
 
     /// Whether a status update is enough to broadcast this record.
-    fn is_brief(&self, news: &Service) -> bool {
+    fn is_status_only_change(&self, news: &Service) -> bool {
         let stored = self.state.record(&news.hostname, &news.id);
         self.go_members.is_empty() && stored.is_some_and(|stored| stored.has_same_content(news))
     }
@@ -562,15 +565,15 @@ impl Replica {
     /// Applies the record of another host, and relays it if it is new.
     fn merge(&mut self, author: Author, record: Arc<Service>, now: Now) {
         // Compare with the stored record before `apply` replaces it.
-        let brief = self.is_brief(&record);
-        let is_new = self.apply(record.clone(), author, self.judged(now));
+        let brief = self.is_status_only_change(&record);
+        let is_new = self.apply(record.clone(), author, self.to_cluster_time(now));
         if is_new {
             // The stored record may differ from the received one: `Draining` persists. A tombstone
             // may be dropped already.
             let stored = self.state.record(&record.hostname, &record.id).cloned();
             self.effects.broadcasts.push(RecordBroadcast {
                 record: stored.unwrap_or(record),
-                brief,
+                is_status_only: brief,
                 received: None,
             });
         }

@@ -14,7 +14,7 @@ use std::{
 };
 
 use catalog::{
-    Author, ClaimState, FUTURE_STAMP_MAX, Now, Service, Status, TOMBSTONE_LIFESPAN, Timestamp,
+    Author, ClaimState, FUTURE_TIMESTAMP_MAX, Now, Service, Status, TOMBSTONE_LIFESPAN, Timestamp,
 };
 
 use super::{InstanceKey, Replica, key_of};
@@ -115,26 +115,26 @@ impl Replica {
 
     /// Whether the join and all discovery listings are complete, so that an instance unknown to
     /// discovery does not exist.
-    pub(super) fn settled(&self) -> bool {
-        self.joined && self.awaited.is_empty()
+    pub(super) fn is_startup_complete(&self) -> bool {
+        self.joined && self.pending_sources.is_empty()
     }
 
     /// Newest possible timestamp of a record from a previous run. That run's clock may have been
     /// ahead, or may have been set back since, within the limit that peers accept.
     fn previous_run_until(&self) -> Timestamp {
-        let since = self.judged_by.translate(self.sole_owner_since);
-        since.plus(FUTURE_STAMP_MAX)
+        let since = self.cluster_time_offset.translate(self.sole_owner_since);
+        since.plus(FUTURE_TIMESTAMP_MAX)
     }
 
     /// Whether a live record that is newer than a tombstone is a delayed record from a previous
     /// run. Another live host would respond to a tombstone with the current time, or with the next
     /// timestamp after the tombstone's.
-    fn is_late(&self, record: &Service, now: Now) -> bool {
-        let since = self.judged_by.translate(self.sole_owner_since);
-        let answered_until = self.judged(now).wall.plus(CLOCK_SKEW_MAX);
+    fn is_from_previous_run(&self, record: &Service, now: Now) -> bool {
+        let since = self.cluster_time_offset.translate(self.sole_owner_since);
+        let answered_until = self.to_cluster_time(now).wall.plus(CLOCK_SKEW_MAX);
         record.updated <= since
             || (record.updated > answered_until
-                && record.updated <= self.min_stamp_after_previous_run(now))
+                && record.updated <= self.min_timestamp_after_previous_run(now))
     }
 
     /// Minimum timestamp for a tombstone that overrides a delayed record dated in the future. No
@@ -143,15 +143,15 @@ impl Replica {
     ///
     /// Other tombstones are not dated ahead like this. That would hide the instance for as long
     /// after a rollback to Go Sidecar, which timestamps its records with the current time.
-    fn min_stamp_after_previous_run(&self, now: Now) -> Timestamp {
-        let above = self.previous_run_until().minus(FUTURE_STAMP_MAX / 2);
-        above.min(self.plausible_stamp_max(now))
+    fn min_timestamp_after_previous_run(&self, now: Now) -> Timestamp {
+        let above = self.previous_run_until().minus(FUTURE_TIMESTAMP_MAX / 2);
+        above.min(self.plausible_timestamp_max(now))
     }
 
     /// Writes tombstones for stale records: records of a previous run without an instance on this
     /// host.
     pub(super) fn remove_stale_records(&mut self, now: Now) {
-        if !self.settled() || self.name_conflict.is_some() {
+        if !self.is_startup_complete() || self.name_conflict.is_some() {
             return;
         }
         let until = self.previous_run_until();
@@ -194,7 +194,7 @@ impl Replica {
             && record.updated >= stored.updated
             && self.needs_refresh(key)
             && self.name_conflict.is_none()
-            && self.drains.step(key, now)
+            && self.drains.start_undrain_round(key, now)
         {
             // A Go Sidecar has missed the undrain, and has changed the last announcement to
             // `Draining`. It accepts newer timestamps.
@@ -210,7 +210,7 @@ impl Replica {
             return;
         }
         if stored.differs_materially(&record) {
-            if self.concedes(key, &record, now) {
+            if self.should_concede(key, &record, now) {
                 // Several hosts may announce instances of a third host. The next refresh shows
                 // which one is right.
                 if key.0 == self.hostname {
@@ -220,7 +220,7 @@ impl Replica {
                 self.apply_without_broadcast(record, now);
                 return;
             }
-            let newer_than = record.updated.max(self.min_stamp_after_reset(now));
+            let newer_than = record.updated.max(self.min_timestamp_after_reset(now));
             self.publish(Service::clone(&stored), now, newer_than);
         } else {
             self.apply_without_broadcast(record, now);
@@ -245,8 +245,8 @@ impl Replica {
     /// Whether to accept another host's live record of an instance of this host: refutations have
     /// not helped, or another live host of this name is known and must be assumed to stand by the
     /// record.
-    fn concedes(&mut self, key: &InstanceKey, record: &Service, now: Now) -> bool {
-        if record.is_tombstone() || record.updated <= self.echo_stamp_max {
+    fn should_concede(&mut self, key: &InstanceKey, record: &Service, now: Now) -> bool {
+        if record.is_tombstone() || record.updated <= self.echo_timestamp_max {
             return false;
         }
         let Some(own) = self.instances.get_mut(key) else {
@@ -267,13 +267,16 @@ impl Replica {
     /// Timestamp above all echoes of this host's records, within the limit that peers accept. Then
     /// later echoes, and responses to a record with this timestamp, are not mistaken for records of
     /// another host.
-    fn min_stamp_after_reset(&self, now: Now) -> Timestamp {
-        self.echo_stamp_max.min(self.plausible_stamp_max(now))
+    fn min_timestamp_after_reset(&self, now: Now) -> Timestamp {
+        self.echo_timestamp_max
+            .min(self.plausible_timestamp_max(now))
     }
 
     /// Timestamp ahead of the current time that peers still accept.
-    fn plausible_stamp_max(&self, now: Now) -> Timestamp {
-        self.judged(now).wall.plus(FUTURE_STAMP_MAX / 2)
+    fn plausible_timestamp_max(&self, now: Now) -> Timestamp {
+        self.to_cluster_time(now)
+            .wall
+            .plus(FUTURE_TIMESTAMP_MAX / 2)
     }
 
     /// Handles a peer's record of an instance of this host that discovery does not know.
@@ -294,28 +297,31 @@ impl Replica {
                 || self.snapshot().dropped_until(&self.hostname) >= Some(record.updated));
         let known_dead = stored.is_some_and(|stored| stored.is_tombstone());
         let late = match known_dead {
-            true => self.is_late(&record, now),
+            true => self.is_from_previous_run(&record, now),
             false => record.updated <= self.previous_run_until(),
         };
         let is_stale = late || forgotten;
-        let echo = known_dead && record.updated <= self.echo_stamp_max;
+        let echo = known_dead && record.updated <= self.echo_timestamp_max;
         let alive = !record.is_tombstone();
         if alive && known_dead && !is_stale && !echo {
             self.name_conflict_noticed(now);
         }
-        let buried = alive && (is_stale || echo) && self.settled() && self.name_conflict.is_none();
-        if alive && !buried && self.settled() {
+        let buried = alive
+            && (is_stale || echo)
+            && self.is_startup_complete()
+            && self.name_conflict.is_none();
+        if alive && !buried && self.is_startup_complete() {
             self.effects.foreign.push(record.clone());
         }
         self.apply_without_broadcast(record.clone(), now);
         if buried {
-            let mut newer_than = self.min_stamp_after_reset(now);
+            let mut newer_than = self.min_timestamp_after_reset(now);
             if known_dead {
-                newer_than = newer_than.max(self.min_stamp_after_previous_run(now));
+                newer_than = newer_than.max(self.min_timestamp_after_previous_run(now));
             }
             self.write_tombstone(key, newer_than, now);
         } else {
-            self.doubt_if_before_boot(&record, now);
+            self.mark_unknown_if_before_boot(&record, now);
         }
     }
 
@@ -323,7 +329,7 @@ impl Replica {
     fn apply_without_broadcast(&mut self, record: Arc<Service>, now: Now) {
         let updated = record.updated;
         if self.apply(record, Author::Own, now) {
-            self.last_stamp = self.last_stamp.max(updated);
+            self.last_timestamp = self.last_timestamp.max(updated);
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use catalog::{ClaimState, Claimants, LocalHost, Now, PortClaim, Service};
 use discovery::static_file;
-use routes::{CheckResult, Contender, LocalClaimState, LocalClaims, Program};
+use routes::{ClaimCheckResult, LocalClaimState, LocalClaimant, LocalClaims, Workload};
 
 use super::{InstanceKey, LocalInstance, Replica, key_of};
 
@@ -52,12 +52,12 @@ impl Replica {
             let mut due = BTreeSet::from_iter(self.local_claims.take_due(now.monotonic));
             for change in &self.effects.changes[observed..] {
                 // The record alone identifies a static target, so it may be one that the previous agent has announced.
-                if change.service.is_tombstone() && static_file::is_target(&change.service) {
+                if change.service.is_tombstone() && static_file::is_static_record(&change.service) {
                     self.local_claims
-                        .note_end(&change.service, Program::Static, now.monotonic);
+                        .note_end(&change.service, Workload::Static, now.monotonic);
                 }
                 let is_own = self.instances.contains_key(&key_of(&change.service));
-                let has_rival = |claim: &PortClaim| self.state.has_rival(claim);
+                let has_rival = |claim: &PortClaim| self.state.has_conflict(claim);
                 due.extend(self.local_claims.observe(change, is_own, has_rival, now));
             }
             observed = self.effects.changes.len();
@@ -82,8 +82,8 @@ impl Replica {
             return;
         }
         for claim in BTreeSet::from_iter(claims_of(own)) {
-            let is_plain = !self.state.has_rival(&claim)
-                && !self.local_claims.is_in_doubt(&claim, now.monotonic);
+            let is_plain = !self.state.has_conflict(&claim)
+                && !self.local_claims.is_contested(&claim, now.monotonic);
             self.decide_claim(&claim, is_plain.then_some(key), now);
         }
         self.outdated.remove(key);
@@ -95,7 +95,7 @@ impl Replica {
             match only {
                 Some(key) => Vec::from_iter(self.instances.get_key_value(key)),
                 None => Vec::from_iter(self.instances.of_service(&claim.service).filter(
-                    |(_, own)| own.is_shown() && claims_of(own).any(|other| other == *claim),
+                    |(_, own)| own.is_announced() && claims_of(own).any(|other| other == *claim),
                 )),
             };
         if own.is_empty() {
@@ -105,7 +105,7 @@ impl Replica {
             let announced = self.state.record(host, id).map(|record| &**record);
             contender(own, announced.filter(|record| !record.is_tombstone()))
         });
-        let contenders: Vec<Contender<'_>> = contenders.collect();
+        let contenders: Vec<LocalClaimant<'_>> = contenders.collect();
         let mut records = Vec::new();
         if only.is_none() {
             let (service, protocol, port) = (claim.service.clone(), claim.protocol, claim.port);
@@ -114,7 +114,7 @@ impl Replica {
             // For waiting conflicting claims, only their existence matters. A local contender's
             // record under its former name may look like one.
             let waiting = self.state.claimants(Claimants::Waiting(protocol, port));
-            let rivals = waiting.filter(|record| self.local_claims.is_rival(record, claim));
+            let rivals = waiting.filter(|record| self.local_claims.conflicts_with(record, claim));
             records.extend(rivals.take(own.len() + 1));
         }
         // A holder has no precedence if it was merely faster in a simultaneous start, or if it
@@ -155,7 +155,7 @@ impl Replica {
     ) -> Service {
         let mut ports = record.ports.take();
         for port in ports.iter_mut().flatten() {
-            let local_state = PortClaim::of(&record, port)
+            let local_state = PortClaim::from_port(&record, port)
                 .and_then(|claim| self.local_claims.local_state(&claim));
             port.claim_state = local_state
                 .and_then(&claim_state_of)
@@ -175,13 +175,13 @@ fn claims_of(own: &LocalInstance) -> impl Iterator<Item = PortClaim> {
     LocalClaims::claims_of(&own.service).map(|(claim, _)| claim)
 }
 
-fn contender<'a>(own: &'a LocalInstance, announced: Option<&'a Service>) -> Contender<'a> {
+fn contender<'a>(own: &'a LocalInstance, announced: Option<&'a Service>) -> LocalClaimant<'a> {
     let check = match own.checked {
-        false => CheckResult::Pending,
-        true if own.service.is_alive() || own.can_serve => CheckResult::Passed,
-        true => CheckResult::Failed,
+        false => ClaimCheckResult::Pending,
+        true if own.service.is_alive() || own.can_serve => ClaimCheckResult::Passed,
+        true => ClaimCheckResult::Failed,
     };
-    Contender {
+    LocalClaimant {
         service: &own.service,
         program: own.program(),
         created: own.first_created,

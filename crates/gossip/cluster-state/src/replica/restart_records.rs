@@ -23,13 +23,13 @@ const START_AHEAD_MAX: Duration = Duration::from_secs(5);
 
 /// This agent's start time.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Start {
+pub(super) struct AgentStart {
     pub(super) time: Timestamp,
     /// When the cluster's time reaches the start time, if this host's clock was ahead.
     pub(super) due: Option<Instant>,
 }
 
-impl Start {
+impl AgentStart {
     pub(super) fn new(time: Timestamp, now: Now) -> Self {
         let due = (time > now.wall).then(|| now.monotonic + time.since(now.wall));
         Self { time, due }
@@ -55,7 +55,7 @@ impl Replica {
 
     /// Announces a healthy record of this host as unknown if it has an assigned port, precedes the boot, and no source has
     /// found its instance yet.
-    pub(super) fn doubt_if_before_boot(&mut self, record: &Service, now: Now) {
+    pub(super) fn mark_unknown_if_before_boot(&mut self, record: &Service, now: Now) {
         let Some(Uptime { length, at }) = self.uptime else {
             return;
         };
@@ -63,7 +63,7 @@ impl Replica {
             .wall
             .minus(length + now.monotonic.saturating_duration_since(at));
         let is_in_doubt =
-            record.is_alive() && record.has_assigned_port() && record.updated < booted;
+            record.is_alive() && record.has_ephemeral_port() && record.updated < booted;
         let may_write = self.joined && self.name_conflict.is_none();
         if is_in_doubt && may_write && !self.instances.contains_key(&key_of(record)) {
             let unknown = Service {
@@ -78,7 +78,7 @@ impl Replica {
     /// [`Replica::member_up`].
     pub fn member_started(&mut self, name: &str, started: Timestamp, now: Now) {
         if name == self.hostname {
-            self.start = Some(Start::new(started, now));
+            self.start = Some(AgentStart::new(started, now));
         } else if started <= now.wall.plus(START_AHEAD_MAX) {
             let changes = self.state.member_returned(name, started, now);
             self.effects.changes.extend(changes);
@@ -88,18 +88,18 @@ impl Replica {
     /// Whether peers may mistake a local record for one of the previous agent, and a new timestamp
     /// would fix that.
     pub(super) fn precedes_start(&self, record: &Service, now: Now) -> bool {
-        let is_later = |start: Start| record.updated < start.time && start.time <= now.wall;
-        self.start.is_some_and(is_later) && record.has_assigned_port()
+        let is_later = |start: AgentStart| record.updated < start.time && start.time <= now.wall;
+        self.start.is_some_and(is_later) && record.has_ephemeral_port()
     }
 
     /// Re-announces the local records when the cluster's time reaches a start time that was in the
     /// future. From then on, peers trust that start time.
-    pub(super) fn reach_start(&mut self, now: Now) {
+    pub(super) fn announce_if_start_reached(&mut self, now: Now) {
         let Some(start) = self.start else {
             return;
         };
         if start.due.is_some_and(|due| due <= now.monotonic) {
-            self.start = Some(Start::new(start.time, now));
+            self.start = Some(AgentStart::new(start.time, now));
             self.announce_all(now);
         }
     }
@@ -125,7 +125,7 @@ mod tests {
         let mut replica = Replica::new("me", "c", [], now(100));
         replica.member_up("peer", Kind::Ours, now(100));
         for (id, status) in [("1", Alive), ("2", Alive), ("3", Draining)] {
-            replica.remote(service("peer", id, 110, status), now(110));
+            replica.merge_remote(service("peer", id, 110, status), now(110));
         }
         replica.member_down("peer", now(200));
         replica
@@ -145,16 +145,16 @@ mod tests {
     fn instances_of_a_dead_host_return_when_its_new_agent_repeats_them() {
         let mut replica = with_dead_peer();
         // A record may arrive before the notification that its host has returned.
-        replica.remote(service("peer", "2", 301, Alive), now(301));
+        replica.merge_remote(service("peer", "2", 301, Alive), now(301));
         replica.effects.changes.clear();
         meet(&mut replica, 300, 301);
         assert_eq!(statuses(&replica), [Unknown, Alive, Draining]);
         let mut changes = replica.effects.changes.iter();
         assert!(!changes.any(|change| change.service.id == "1" && change.service.is_alive()));
 
-        replica.remote(service("peer", "1", 110, Alive), now(302));
+        replica.merge_remote(service("peer", "1", 110, Alive), now(302));
         assert_eq!(statuses(&replica)[0], Unknown, "the same record again");
-        replica.remote(service("peer", "1", 303, Alive), now(303));
+        replica.merge_remote(service("peer", "1", 303, Alive), now(303));
         assert_eq!(statuses(&replica)[0], Alive);
     }
 
@@ -196,7 +196,7 @@ mod tests {
     fn instances_without_assigned_ports_return_with_their_host() {
         let mut replica = with_dead_peer();
         for record in without_assigned_ports("peer") {
-            replica.remote(record, now(200));
+            replica.merge_remote(record, now(200));
         }
         meet(&mut replica, 300, 301);
         assert_eq!(statuses(&replica)[3..], [Alive; 2]);
@@ -208,12 +208,12 @@ mod tests {
         for (uptime, expected) in [(100, Unknown), (200, Alive)] {
             let replica = Replica::new("me", "c", [SourceName::Docker], now(300));
             let mut replica = replica.with_uptime(Duration::from_secs(uptime), now(300));
-            replica.remote(service("me", "1", 110, Alive), now(300));
-            replica.joined(now(301));
-            replica.remote(service("me", "2", 110, Alive), now(302));
-            replica.remote(service("me", "3", 110, Draining), now(302));
+            replica.merge_remote(service("me", "1", 110, Alive), now(300));
+            replica.finish_first_join(now(301));
+            replica.merge_remote(service("me", "2", 110, Alive), now(302));
+            replica.merge_remote(service("me", "3", 110, Draining), now(302));
             for record in without_assigned_ports("me") {
-                replica.remote(record, now(302));
+                replica.merge_remote(record, now(302));
             }
             let seen = statuses(&replica);
             assert_eq!(seen, [expected, expected, Draining, Alive, Alive]);
@@ -226,15 +226,15 @@ mod tests {
     fn restarted(started: u64) -> Replica {
         let mut replica = Replica::new("me", "c", [SourceName::Docker], now(300));
         replica.member_started("me", now(started).wall, now(300));
-        replica.remote(service("me", "1", 110, Alive), now(300));
-        replica.joined(now(300));
+        replica.merge_remote(service("me", "1", 110, Alive), now(300));
+        replica.finish_first_join(now(300));
         let update = LocalUpdate::Present {
             service: service("me", "1", 110, Alive),
             checked: true,
             can_serve: false,
             container_names: Vec::new(),
         };
-        replica.local(update, now(301));
+        replica.handle_local_update(update, now(301));
         replica
     }
 
@@ -245,7 +245,7 @@ mod tests {
         let [repeated] = &replica.effects.broadcasts[..] else {
             panic!("{:?}", replica.effects.broadcasts);
         };
-        assert!(repeated.brief && repeated.is_alive());
+        assert!(repeated.is_status_only && repeated.is_alive());
         assert_eq!(repeated.updated, now(301).wall);
         assert_eq!(replica.effects.changes.len(), 1, "the received record");
     }

@@ -2,14 +2,14 @@ use catalog::Status;
 use catalog::Status::{Alive, Draining, Tombstone, Unhealthy, Unknown};
 
 use super::*;
-use crate::drains::DrainOrder;
+use crate::drains::DrainOperation;
 use crate::test_cluster::{checked, now, service};
 use health::LocalUpdate;
 
 /// A replica wrapper whose input methods return their effects.
-pub(super) struct Observed(pub(super) Replica);
+pub(super) struct TestReplica(pub(super) Replica);
 
-impl Deref for Observed {
+impl Deref for TestReplica {
     type Target = Replica;
 
     fn deref(&self) -> &Replica {
@@ -17,13 +17,13 @@ impl Deref for Observed {
     }
 }
 
-impl std::ops::DerefMut for Observed {
+impl std::ops::DerefMut for TestReplica {
     fn deref_mut(&mut self) -> &mut Replica {
         &mut self.0
     }
 }
 
-impl Observed {
+impl TestReplica {
     pub(super) fn new(
         hostname: &str,
         cluster_name: &str,
@@ -33,34 +33,36 @@ impl Observed {
         Self(Replica::new(hostname, cluster_name, awaited, now))
     }
 
-    fn input<T>(&mut self, act: impl FnOnce(&mut Replica) -> T) -> (T, Effects) {
-        self.0.effects = Effects::default();
+    fn input<T>(&mut self, act: impl FnOnce(&mut Replica) -> T) -> (T, ReplicaEffects) {
+        self.0.effects = ReplicaEffects::default();
         let done = act(&mut self.0);
         (done, std::mem::take(&mut self.0.effects))
     }
 
-    pub(super) fn joined(&mut self, now: Now) -> Effects {
-        self.input(|replica| replica.joined(now)).1
+    pub(super) fn joined(&mut self, now: Now) -> ReplicaEffects {
+        self.input(|replica| replica.finish_first_join(now)).1
     }
 
-    pub(super) fn local(&mut self, update: LocalUpdate, now: Now) -> Effects {
-        self.input(|replica| replica.local(update, now)).1
+    pub(super) fn local(&mut self, update: LocalUpdate, now: Now) -> ReplicaEffects {
+        self.input(|replica| replica.handle_local_update(update, now))
+            .1
     }
 
-    pub(super) fn remote(&mut self, record: impl Into<Arc<Service>>, now: Now) -> Effects {
-        self.input(|replica| replica.remote(record, now)).1
+    pub(super) fn remote(&mut self, record: impl Into<Arc<Service>>, now: Now) -> ReplicaEffects {
+        self.input(|replica| replica.merge_remote(record, now)).1
     }
 
-    pub(super) fn tick(&mut self, now: Now) -> Effects {
+    pub(super) fn tick(&mut self, now: Now) -> ReplicaEffects {
         self.input(|replica| replica.tick(now)).1
     }
 
-    fn time_moved(&mut self, moved: Option<ClockOffset>, now: Now) -> Effects {
-        self.input(|replica| replica.time_moved(moved, now)).1
+    fn time_moved(&mut self, moved: Option<ClockOffset>, now: Now) -> ReplicaEffects {
+        self.input(|replica| replica.handle_clock_jump(moved, now))
+            .1
     }
 
-    fn farewell(&mut self, now: Now) -> Effects {
-        self.input(|replica| replica.farewell(now)).1
+    fn farewell(&mut self, now: Now) -> ReplicaEffects {
+        self.input(|replica| replica.deregister_all(now)).1
     }
 
     fn drain(
@@ -68,30 +70,34 @@ impl Observed {
         id: &str,
         timeout: Option<Duration>,
         now: Now,
-    ) -> (Option<Commanded>, Effects) {
-        let order = DrainOrder::Drain { timeout };
-        self.input(|replica| replica.order_drain(id, order, now))
+    ) -> (Option<DrainResult>, ReplicaEffects) {
+        let order = DrainOperation::Drain { timeout };
+        self.input(|replica| replica.apply_drain_command(id, order, now))
     }
 
-    fn undrain(&mut self, id: &str, now: Now) -> (Option<Commanded>, Effects) {
-        self.input(|replica| replica.order_drain(id, DrainOrder::Undrain, now))
+    fn undrain(&mut self, id: &str, now: Now) -> (Option<DrainResult>, ReplicaEffects) {
+        self.input(|replica| replica.apply_drain_command(id, DrainOperation::Undrain, now))
     }
 
     /// Reports an instance that has not been checked yet.
-    fn discover(&mut self, id: &str, seconds: u64) -> Effects {
+    fn discover(&mut self, id: &str, seconds: u64) -> ReplicaEffects {
         self.local(present(id, Unknown, false), now(seconds))
     }
 
     /// Reports the result of a check.
-    fn check(&mut self, id: &str, status: Status, seconds: u64) -> Effects {
+    fn check(&mut self, id: &str, status: Status, seconds: u64) -> ReplicaEffects {
         self.local(present(id, status, true), now(seconds))
     }
 
     /// Receives a record, and decides again whether a leaving instance is the last one.
-    fn remote_and_review(&mut self, record: impl Into<Arc<Service>>, seconds: u64) -> Effects {
+    fn remote_and_review(
+        &mut self,
+        record: impl Into<Arc<Service>>,
+        seconds: u64,
+    ) -> ReplicaEffects {
         let input = |replica: &mut Replica| {
-            replica.remote(record, now(seconds));
-            replica.review_last(now(seconds));
+            replica.merge_remote(record, now(seconds));
+            replica.review_last_instances(now(seconds));
         };
         self.input(input).1
     }
@@ -107,15 +113,15 @@ fn present(id: &str, status: Status, checked: bool) -> LocalUpdate {
 }
 
 /// A replica of host `me` that has joined and completed its listing, started at second 100.
-fn settled() -> Observed {
-    let mut replica = Observed::new("me", "c", [SourceName::Static], now(100));
+fn settled() -> TestReplica {
+    let mut replica = TestReplica::new("me", "c", [SourceName::Static], now(100));
     replica.joined(now(100));
     replica.local(LocalUpdate::Listed(SourceName::Static), now(100));
     replica
 }
 
 /// A settled replica whose instance `1` is alive since second 101.
-fn serving() -> Observed {
+fn serving() -> TestReplica {
     let mut replica = settled();
     replica.check("1", Alive, 101);
     replica
@@ -140,7 +146,7 @@ fn new_instance_is_unknown_until_its_first_check() {
 
 #[test]
 fn restart_keeps_the_status_until_the_first_check() {
-    let mut replica = Observed::new("me", "c", [SourceName::Docker], now(100));
+    let mut replica = TestReplica::new("me", "c", [SourceName::Docker], now(100));
     // Found before the first join: not announced, since peers may hold it as alive.
     assert!(replica.discover("1", 100).broadcasts.is_empty());
     // The join brings the last known records.
@@ -169,7 +175,7 @@ fn restart_keeps_the_creation_time() {
         let record = replica.snapshot().service("me", id);
         record.map(|service| service.created)
     };
-    let mut replica = Observed::new("me", "c", [SourceName::Static], now(100));
+    let mut replica = TestReplica::new("me", "c", [SourceName::Static], now(100));
     // One instance was checked before the join, one was not, and one was removed and has returned.
     replica.local(update("checked", true), now(100));
     replica.local(update("found", false), now(100));
@@ -197,22 +203,22 @@ fn restart_keeps_the_creation_time() {
 
 #[test]
 fn status_is_decided_by_a_check_or_by_the_cluster() {
-    let mut replica = Observed::new("me", "c", [SourceName::Static], now(100));
-    assert!(!replica.is_undecided());
+    let mut replica = TestReplica::new("me", "c", [SourceName::Static], now(100));
+    assert!(!replica.has_unknown_status());
     replica.discover("1", 100);
     replica.discover("2", 100);
-    assert!(replica.is_undecided());
+    assert!(replica.has_unknown_status());
     replica.remote(service("me", "1", 90, Alive), now(101));
     replica.remote(service("me", "2", 90, Tombstone), now(101));
     replica.joined(now(101));
-    assert!(replica.has_joined() && replica.is_undecided());
+    assert!(replica.has_joined() && replica.has_unknown_status());
     replica.check("2", Unhealthy, 102);
-    assert!(!replica.is_undecided());
+    assert!(!replica.has_unknown_status());
 }
 
 #[test]
 fn instance_found_before_the_join_is_announced_after_it() {
-    let mut replica = Observed::new("me", "c", [SourceName::Docker], now(100));
+    let mut replica = TestReplica::new("me", "c", [SourceName::Docker], now(100));
     replica.discover("1", 100);
     let effects = replica.joined(now(103));
     assert_eq!(effects.broadcasts[0].status, Unknown);
@@ -221,7 +227,7 @@ fn instance_found_before_the_join_is_announced_after_it() {
 #[test]
 fn stale_records_get_tombstones_after_all_listings() {
     let sources = [SourceName::Docker, SourceName::Static];
-    let mut replica = Observed::new("me", "c", sources, now(100));
+    let mut replica = TestReplica::new("me", "c", sources, now(100));
     replica.remote(service("me", "old", 90, Alive), now(100));
     replica.joined(now(100));
     replica.local(LocalUpdate::Listed(SourceName::Docker), now(101));
@@ -263,13 +269,13 @@ fn another_announcer_of_a_third_host_is_no_name_conflict() {
 /// The clock was set back, or has lost some minutes while the host was off.
 #[test]
 fn stale_records_with_stamps_in_the_future_get_tombstones() {
-    let buried = |effects: &Effects, expected: u64| {
+    let buried = |effects: &ReplicaEffects, expected: u64| {
         let tombstone = &effects.broadcasts[0];
         assert_eq!(tombstone.status, Tombstone);
         assert!(tombstone.updated > now(expected).wall, "{tombstone:?}");
     };
     // The record arrives before every source has listed.
-    let mut replica = Observed::new("me", "c", [SourceName::Docker], now(1000));
+    let mut replica = TestReplica::new("me", "c", [SourceName::Docker], now(1000));
     replica.joined(now(1000));
     replica.remote(service("me", "old", 1400, Alive), now(1001));
     let effects = replica.local(LocalUpdate::Listed(SourceName::Docker), now(1002));
@@ -304,7 +310,7 @@ fn stale_records_with_stamps_in_the_future_get_tombstones() {
 /// ones.
 #[test]
 fn stamps_are_not_ahead_of_the_clock_after_a_takeover() {
-    let mut replica = Observed::new("me", "c", [SourceName::Docker], now(100));
+    let mut replica = TestReplica::new("me", "c", [SourceName::Docker], now(100));
     replica.member_up("go", Kind::Go, now(100));
     replica.check("1", Alive, 100);
     for id in ["1", "ghost"] {
@@ -490,7 +496,7 @@ fn drain_ends_by_timeout_or_command() {
     assert!(replica.tick(now(701)).broadcasts.is_empty());
     let effects = replica.tick(now(702));
     assert_eq!(effects.broadcasts[0].status, Alive);
-    assert_eq!(effects.returned, ["1"]);
+    assert_eq!(effects.undrained, ["1"]);
 
     // A drain without a timeout replaces one with a timeout, and never ends.
     replica.drain("1", Some(Duration::from_secs(60)), now(710));
@@ -513,8 +519,8 @@ fn host_drain_covers_later_instances_and_leaves_single_drains_alone() {
     let mut replica = serving();
     replica.check("single", Alive, 101);
     replica.drain("single", None, now(102));
-    let drain = DrainOrder::Drain { timeout: None };
-    replica.input(|replica| replica.order_host_drain(drain, now(103)));
+    let drain = DrainOperation::Drain { timeout: None };
+    replica.input(|replica| replica.apply_host_drain_command(drain, now(103)));
     let announced = replica.check("later", Alive, 104).broadcasts;
     assert!(matches!(&announced[..], [record] if record.status == Draining));
     let done = replica.undrain("1", now(105)).0.unwrap();
@@ -528,7 +534,7 @@ fn host_drain_covers_later_instances_and_leaves_single_drains_alone() {
     replica.local(elsewhere, now(105));
     assert_eq!(status_of(&replica, "appliance", "2"), Some(Alive));
 
-    replica.input(|replica| replica.order_host_drain(DrainOrder::Undrain, now(106)));
+    replica.input(|replica| replica.apply_host_drain_command(DrainOperation::Undrain, now(106)));
     let statuses = ["1", "later", "single"].map(|id| status_of(&replica, "me", id));
     assert_eq!(statuses, [Alive, Alive, Draining].map(Some));
 }
@@ -539,7 +545,7 @@ fn stored_host_drain_lasts_until_its_timeout() {
     let replica = Replica::new("me", "c", [SourceName::Static], now(100))
         .with_drains(Some(Vec::new()), now(100))
         .with_host_drain(Some(crate::drains::HostDrain { until }), now(100));
-    let mut replica = Observed(replica);
+    let mut replica = TestReplica(replica);
     replica.joined(now(100));
     replica.check("1", Alive, 101);
     replica.tick(now(8999));
@@ -577,7 +583,7 @@ fn stored_drain_applies_before_the_first_announcement() {
     let kept = first.take_changed_drains().unwrap();
 
     let second = Replica::new("me", "c", [SourceName::Static], now(170));
-    let mut second = Observed(second.with_drains(Some(kept), now(170)));
+    let mut second = TestReplica(second.with_drains(Some(kept), now(170)));
     second.tick(now(170));
     for id in ["1", "2"] {
         // The cluster may still hold the second one as draining, but its timeout has passed
@@ -597,7 +603,7 @@ fn stored_drain_applies_before_the_first_announcement() {
 
 #[test]
 fn unstored_drain_is_restored_from_the_cluster() {
-    let mut replica = Observed::new("me", "c", [SourceName::Static], now(170));
+    let mut replica = TestReplica::new("me", "c", [SourceName::Static], now(170));
     replica.discover("1", 170);
     replica.remote(service("me", "1", 102, Draining), now(170));
     replica.joined(now(171));
@@ -611,7 +617,7 @@ fn unstored_drain_is_restored_from_the_cluster() {
 
 #[test]
 fn pause_before_a_restart_does_not_become_a_drain() {
-    let mut starting = Observed::new("me", "c", [SourceName::Static], now(100));
+    let mut starting = TestReplica::new("me", "c", [SourceName::Static], now(100));
     assert_eq!(starting.take_changed_drains(), None, "it may find some");
     let mut first = settled();
     first.check("1", Draining, 102);
@@ -619,7 +625,7 @@ fn pause_before_a_restart_does_not_become_a_drain() {
     assert_eq!(first.take_changed_drains(), None, "stored once");
 
     let second = Replica::new("me", "c", [SourceName::Static], now(170));
-    let mut second = Observed(second.with_drains(kept, now(170)));
+    let mut second = TestReplica(second.with_drains(kept, now(170)));
     second.discover("1", 170);
     second.remote(service("me", "1", 102, Draining), now(170));
     second.joined(now(171));
@@ -635,7 +641,7 @@ fn drain_is_restored_if_the_check_precedes_the_join() {
         [(102, Draining), (90, Alive)],
         [(90, Alive), (102, Draining)],
     ] {
-        let mut replica = Observed::new("me", "c", [SourceName::Static], now(170));
+        let mut replica = TestReplica::new("me", "c", [SourceName::Static], now(170));
         let before = replica.local(checked.clone(), now(170));
         assert!(before.broadcasts.is_empty());
         for (stamp, status) in received {
@@ -648,7 +654,7 @@ fn drain_is_restored_if_the_check_precedes_the_join() {
         assert_eq!(status_of(&replica, "me", "1"), Some(Draining));
     }
     // An instance that was undrained before the restart does not drain.
-    let mut replica = Observed::new("me", "c", [SourceName::Static], now(170));
+    let mut replica = TestReplica::new("me", "c", [SourceName::Static], now(170));
     replica.local(checked, now(170));
     for (stamp, status) in [(102, Draining), (103, Alive)] {
         replica.remote(service("me", "1", stamp, status), now(170));
@@ -687,7 +693,7 @@ fn undrain_takes_two_steps_with_go_sidecars() {
     let (done, effects) = replica.undrain("1", now(103));
     assert_eq!(done.unwrap().status, Alive, "the final status");
     assert_eq!(effects.broadcasts[0].status, Unknown);
-    assert_eq!(replica.settled_record("1"), None);
+    assert_eq!(replica.final_record("1"), None);
     go.receive(&effects.broadcasts[0]);
     // A check between the steps has no effect.
     let checked = replica.check("1", Alive, 103);
@@ -695,7 +701,7 @@ fn undrain_takes_two_steps_with_go_sidecars() {
     let effects = replica.tick(now(104));
     assert_eq!(effects.broadcasts[0].status, Alive);
     assert_eq!(go.receive(&effects.broadcasts[0]).status, Alive);
-    assert!(replica.settled_record("1").is_some());
+    assert!(replica.final_record("1").is_some());
 }
 
 #[test]
@@ -730,7 +736,7 @@ fn undrain_takes_one_step_among_agents() {
     let (_, drained) = replica.drain("1", None, now(102));
     let (_, returned) = replica.undrain("1", now(103));
     assert_eq!(returned.broadcasts.len(), 1);
-    let mut peer = Observed::new("peer", "c", [], now(100));
+    let mut peer = TestReplica::new("peer", "c", [], now(100));
     peer.member_up("me", Kind::Ours, now(100));
     peer.remote(drained.broadcasts[0].record.clone(), now(102));
     assert_eq!(status_of(&peer, "me", "1"), Some(Draining));
@@ -782,7 +788,7 @@ fn crashed(id: &str, ended: u64) -> LocalUpdate {
 fn crashed_instance_is_shown_until_it_is_replaced() {
     let mut replica = settled();
     let me = |replica: &Replica| status_of(replica, "me", "1").unwrap();
-    let receive = |replica: &mut Observed, at: u64, status: Status| {
+    let receive = |replica: &mut TestReplica, at: u64, status: Status| {
         let mut other = service("you", "2", at, status);
         other.created = now(at).wall;
         replica.remote_and_review(other, at);
@@ -828,7 +834,7 @@ fn crashed_replica_of_a_project_is_shown_beside_those_of_other_hosts() {
 #[test]
 fn one_of_two_instances_that_crash_together_is_shown() {
     let mut hosts = ["me", "you"].map(|name| {
-        let mut replica = Observed::new(name, "c", [], now(100));
+        let mut replica = TestReplica::new(name, "c", [], now(100));
         replica.joined(now(100));
         replica.member_up("me", Kind::Ours, now(100));
         replica.member_up("you", Kind::Ours, now(100));
@@ -877,11 +883,11 @@ fn restarted_agent_distinguishes_crash_from_stop() {
     let records: Vec<_> = ["1", "2"]
         .map(|id| replica.record("me", id).unwrap().clone())
         .into();
-    let mut next = Observed::new("me", "c", [SourceName::Docker], now(300));
+    let mut next = TestReplica::new("me", "c", [SourceName::Docker], now(300));
     for id in ["1", "2"] {
         next.local(crashed(id, 102), now(300));
     }
-    next.exchanged(None, records, now(301));
+    next.merge_exchanged(None, records, now(301));
     next.joined(now(302));
     assert_eq!(status_of(&next, "me", "1"), Some(Tombstone));
     assert_eq!(status_of(&next, "me", "2"), Some(Unhealthy));
@@ -893,7 +899,7 @@ fn failing_instance_is_no_fallback_while_it_is_drained_or_has_crashed() {
     let mut failing = service("me", "1", 0, Unhealthy);
     failing.traits.set_fallback();
     failing.traits.set_sticky(&catalog::Sticky::OwnCookie);
-    let is_fallback = |replica: &Observed| {
+    let is_fallback = |replica: &TestReplica| {
         let record = replica.record("me", "1").unwrap();
         assert_eq!(record.status, Unhealthy);
         record.traits.is_fallback()

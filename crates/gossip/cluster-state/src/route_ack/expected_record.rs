@@ -6,7 +6,7 @@ use crate::drains::InstanceKey;
 
 /// A record that the routes of a host have to include.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Expected {
+pub(crate) struct ExpectedRecord {
     pub(crate) key: InstanceKey,
     /// The minimum version (timestamp) that the record must have.
     pub(crate) stamp: Timestamp,
@@ -26,8 +26,8 @@ pub(crate) struct StoredRecord {
     pub(crate) has_ports: bool,
 }
 
-impl Expected {
-    pub(crate) fn of(record: &Service, is_routed: Option<bool>) -> Self {
+impl ExpectedRecord {
+    pub(crate) fn from_record(record: &Service, is_routed: Option<bool>) -> Self {
         Self {
             key: (record.hostname.clone(), record.id.clone()),
             stamp: record.updated,

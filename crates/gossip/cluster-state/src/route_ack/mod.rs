@@ -18,8 +18,8 @@
 //! Confirmations travel by gossip and not by the API, since the API of a host may listen on
 //! loopback alone.
 
+mod ack_queries;
 mod expected_record;
-mod inquiries;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -27,14 +27,14 @@ use catalog::{Service, Snapshot, Status};
 use routes::PortKey;
 
 pub(crate) use self::{
-    expected_record::{Expected, StoredRecord},
-    inquiries::{AckOutput, Peers, RouteAcks},
+    ack_queries::{AckOutput, AckPeers, RouteAcks},
+    expected_record::{ExpectedRecord, StoredRecord},
 };
 use crate::drains::InstanceKey;
 
 /// Result of a route confirmation query: which hosts have applied the change, sorted by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Applied {
+pub struct AckResult {
     /// Hosts that have confirmed.
     pub confirmed: Vec<Confirmation>,
     /// Hosts that did not respond in time.
@@ -43,7 +43,7 @@ pub struct Applied {
     pub not_asked: Vec<String>,
 }
 
-impl Applied {
+impl AckResult {
     /// Names of the hosts that have confirmed.
     pub fn confirmed_hosts(&self) -> impl Iterator<Item = &String> {
         self.confirmed.iter().map(|confirmation| &confirmation.host)
@@ -61,14 +61,14 @@ pub struct Confirmation {
 
 /// What a confirmation query asks hosts to confirm.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Subject {
+pub enum AckSubject {
     /// The newest record of an instance of this host, by its ID, once the record has its final status.
     OwnRecord(String),
     /// Whether the hosts route to these instances.
-    Routing(Routing),
+    Routing(ExpectedRouting),
 }
 
-impl Subject {
+impl AckSubject {
     /// Whether the hosts have to route to an instance of the snapshot's own host.
     pub(super) fn needs_routes_here(&self, snapshot: &Snapshot) -> bool {
         let host = &*snapshot.hostname;
@@ -85,17 +85,18 @@ impl Subject {
 
 /// Instances, and whether the hosts have to route to all of them or to none.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Routing {
+pub struct ExpectedRouting {
     /// The instances, as their origins wrote them.
     pub records: Arc<[Arc<Service>]>,
     /// `true` if the hosts have to route to all instances, `false` if to none.
     pub is_routed: bool,
 }
 
-impl Routing {
-    fn expected(&self) -> Vec<Expected> {
+impl ExpectedRouting {
+    fn expected(&self) -> Vec<ExpectedRecord> {
         let records = self.records.iter();
-        let expected = records.map(|record| Expected::of(record, Some(self.is_routed)));
+        let expected =
+            records.map(|record| ExpectedRecord::from_record(record, Some(self.is_routed)));
         expected.collect()
     }
 }

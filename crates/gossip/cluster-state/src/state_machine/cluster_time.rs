@@ -5,7 +5,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 use catalog::Now;
 use tracing::warn;
 
-use super::Core;
+use super::ClusterMachine;
 use crate::{
     cluster_time::{self, ClockOffset},
     sync::anti_entropy,
@@ -13,25 +13,25 @@ use crate::{
 
 /// After the process or machine was paused for this long, all records of other hosts are dropped:
 /// peers keep tombstones for 3 h, and part of that may have passed before the pause.
-pub const SLEEP_MAX: Duration = Duration::from_secs(3600);
+pub const SUSPEND_MAX: Duration = Duration::from_secs(3600);
 
-impl Core {
+impl ClusterMachine {
     /// Sets the total time that the machine has been suspended since the start, where the monotonic
     /// clock stops in suspend. Must be called before the next input after it has grown.
-    pub fn suspended(&mut self, total: Duration) {
-        self.clock.suspended(total);
+    pub fn set_suspended_total(&mut self, total: Duration) {
+        self.clock.set_suspended_total(total);
     }
 
     /// Returns the cluster's time for the readings `own` of this host's clocks, after applying the
     /// consequences of a correction.
-    pub(super) fn time(&mut self, own: Now) -> Now {
+    pub(super) fn cluster_now(&mut self, own: Now) -> Now {
         self.own_clock = own.wall;
         let reading = self.clock.read(own, self.snapshot().members.size());
         let now = reading.now;
         self.report_clock(reading.moved);
-        self.replica.judge_by(reading.exact);
-        if reading.back || reading.moved.is_some() {
-            let is_visible = self.replica.time_moved(reading.moved, now);
+        self.replica.set_cluster_time_offset(reading.exact);
+        if reading.went_back || reading.moved.is_some() {
+            let is_visible = self.replica.handle_clock_jump(reading.moved, now);
             if reading.moved.is_some() || is_visible {
                 // The next exchange brings records that were dropped now or rejected before.
                 self.sync_scheduler
@@ -59,10 +59,10 @@ impl Core {
     /// Short pauses add up until an exchange finds no difference.
     fn handle_pause(&mut self, pause: Duration, now: Now) {
         self.paused_total += pause;
-        if self.paused_total < SLEEP_MAX {
+        if self.paused_total < SUSPEND_MAX {
             return;
         }
-        let duration = cluster_time::humanize(self.paused_total.as_secs());
+        let duration = cluster_time::humanize_seconds(self.paused_total.as_secs());
         warn!("this agent was paused for {duration}; requesting the data of other hosts again");
         self.paused_total = Duration::ZERO;
         self.replica.forget_others(now);
@@ -82,13 +82,13 @@ impl Core {
         if news {
             self.logged_correction = correction;
             let side = if correction < 0 { "ahead of" } else { "behind" };
-            let offset = cluster_time::humanize(correction.unsigned_abs());
+            let offset = cluster_time::humanize_seconds(correction.unsigned_abs());
             let summary = format!("this host's clock is {offset} {side} the cluster's time");
             self.clock_problem
                 .set((correction != 0).then(|| cluster_time::problem(summary)));
         } else if let Some(moved) = moved {
             let moved = moved.seconds();
-            let step = cluster_time::humanize(moved.unsigned_abs());
+            let step = cluster_time::humanize_seconds(moved.unsigned_abs());
             let way = if moved < 0 { "back" } else { "forward" };
             warn!(
                 "this host's clock was set {way} by {step}; announcing this host's services again"
@@ -106,7 +106,7 @@ impl Core {
             return now;
         }
         self.clock.add_sample(&head.from, head.clock, now.monotonic);
-        self.time(Now {
+        self.cluster_now(Now {
             wall: self.own_clock,
             ..now
         })
@@ -117,7 +117,7 @@ impl Core {
     /// enough for all clocks to be known do this.
     pub(super) fn request_clocks(&mut self, now: Now) {
         let members = &self.replica.snapshot().members;
-        if members.size() > cluster_time::CLOCKS_MAX || !self.clock.disputed() {
+        if members.size() > cluster_time::CLOCKS_MAX || !self.clock.is_disputed() {
             return;
         }
         for name in members.keys() {

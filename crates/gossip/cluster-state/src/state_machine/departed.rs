@@ -2,12 +2,12 @@
 
 use catalog::{DepartedHost, Now};
 
-use super::Core;
+use super::ClusterMachine;
 
-impl Core {
+impl ClusterMachine {
     /// Merges the departed hosts of an earlier agent or of a peer, and removes those that have expired.
     pub fn merge_departed(&mut self, hosts: Vec<DepartedHost>, own: Now) {
-        let now = self.time(own);
+        let now = self.cluster_now(own);
         self.replica.merge_departed(hosts, now);
         self.apply_effects(now);
     }
@@ -21,7 +21,8 @@ impl Core {
     /// former primary as healthy.
     pub(super) fn verify_primaries(&mut self, name: &str, now: Now) {
         let host = self.snapshot().hosts.get(name);
-        let has_primary = host.is_some_and(|host| host.live().any(|record| record.traits.closes()));
+        let has_primary =
+            host.is_some_and(|host| host.live().any(|record| record.traits.closes_connections()));
         if has_primary && name != self.replica.hostname() {
             self.sync_scheduler.enqueue(name, now.monotonic);
         }

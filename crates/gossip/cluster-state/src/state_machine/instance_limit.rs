@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{HOST_INSTANCES_MAX, HOST_PORTS_MAX, Load, Service};
+use catalog::{HOST_INSTANCES_MAX, HOST_PORTS_MAX, HostLoad, Service};
 use health::LocalUpdate;
 use problem::Problem;
 
@@ -19,16 +19,16 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Enforces the per-host limits of instances and ports on the instances that this agent announces.
 #[derive(Debug, Default)]
-pub(crate) struct Quota {
+pub(crate) struct InstanceQuota {
     /// Host and number of ports of each announced instance, by ID.
     shares: BTreeMap<String, (String, usize)>,
-    loads: BTreeMap<String, Load>,
+    loads: BTreeMap<String, HostLoad>,
     /// Latest update of each instance that is not announced in full, by host and ID.
     waiting: BTreeMap<String, BTreeMap<String, LocalUpdate>>,
     retry_at: Option<Instant>,
 }
 
-impl Quota {
+impl InstanceQuota {
     /// Returns the part of an update that is within the limits.
     pub(crate) fn admit(&mut self, mut update: LocalUpdate, now: Instant) -> Option<LocalUpdate> {
         if let LocalUpdate::Gone { id } = &update {
@@ -50,7 +50,7 @@ impl Quota {
         let mut ports = service.port_list().len();
         let previous = self.release(&id);
         let load = self.loads.entry(host.clone()).or_default();
-        if load.is_full() || !load.has_room_for(ports) {
+        if load.is_full() || !load.has_capacity_for(ports) {
             let waiting = self.waiting.entry(host.clone()).or_default();
             waiting.insert(id.clone(), update.clone());
             if load.is_full() {
@@ -114,7 +114,7 @@ impl Quota {
     /// catalog.
     pub(crate) fn problems<'a>(
         &self,
-        overloaded: impl Iterator<Item = (&'a str, Load)>,
+        overloaded: impl Iterator<Item = (&'a str, HostLoad)>,
     ) -> Vec<Problem> {
         let own = self.waiting.iter().map(|(host, waiting)| {
             let count = waiting.len();
@@ -123,8 +123,8 @@ impl Quota {
             ))
         });
         let others = overloaded.filter(|(host, _)| !self.waiting.contains_key(*host));
-        let others = others.map(|(host, Load { instances, ports })| {
-            problem(host).demoted().because(format!(
+        let others = others.map(|(host, HostLoad { instances, ports })| {
+            problem(host).into_warning().because(format!(
                 "it announces at least {instances} instances with {ports} ports, and the excess is not routed"
             ))
         });
@@ -158,7 +158,7 @@ mod tests {
     use catalog::{Status, json};
 
     use super::*;
-    use crate::test_cluster::{Lab, checked, now, service};
+    use crate::test_cluster::{TestCluster, checked, now, service};
 
     const LARGE: usize = 1024;
     /// Number of large instances that a host can have beside a small one.
@@ -178,7 +178,7 @@ mod tests {
     }
 
     /// Number of ports that `host` holds in the record of an instance of `h0`.
-    fn ports_held(lab: &Lab, host: usize, number: usize) -> usize {
+    fn ports_held(lab: &TestCluster, host: usize, number: usize) -> usize {
         let replica = lab.hosts[host].core.replica();
         let record = replica.record("h0", &format!("{number:05}"));
         record.unwrap().port_list().len()
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn excess_ports_stay_on_their_host_until_there_is_room() {
-        let mut lab = Lab::new(&[0, 0]);
+        let mut lab = TestCluster::new(&[0, 0]);
         lab.join(1, 0);
         for number in 0..=FITTING {
             lab.local(0, checked(instance("h0", number, LARGE)));
@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn receivers_of_an_unlimited_host_report_it_and_agree() {
-        let mut lab = Lab::new(&[0, 0]);
+        let mut lab = TestCluster::new(&[0, 0]);
         lab.join(1, 0);
         lab.run(RETRY_DELAY);
         // Each receiver gets the first records in another order, and the others from its peer.
@@ -223,7 +223,7 @@ mod tests {
             }
         }
         lab.run(Duration::from_secs(2));
-        let activity = |lab: &Lab| {
+        let activity = |lab: &TestCluster| {
             let counters = lab.hosts.iter().map(|host| &host.counters);
             let counts = counters.flat_map(|all| [&all.exchanges_different, &all.changes]);
             Vec::from_iter(counts.map(|count| count.load(Relaxed)))
@@ -241,7 +241,7 @@ mod tests {
 
     #[test]
     fn excess_instances_wait_and_other_hosts_have_their_own_quota() {
-        let (mut quota, start) = (Quota::default(), now(0).monotonic);
+        let (mut quota, start) = (InstanceQuota::default(), now(0).monotonic);
         let update = |host, number| checked(instance(host, number, 1));
         for number in 0..HOST_INSTANCES_MAX {
             assert!(quota.admit(update("a", number), start).is_some());

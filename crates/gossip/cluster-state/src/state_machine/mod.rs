@@ -5,9 +5,9 @@
 //! The caller reads this host's own clocks. The state machine derives the cluster's time from them,
 //! and applies corrections of that time before the replica sees an input.
 
+mod ack_queries;
 mod cluster_time;
 mod departed;
-mod inquiries;
 mod instance_limit;
 mod receive;
 pub mod step_timings;
@@ -24,7 +24,8 @@ use std::{
 
 use bytes::Bytes;
 use catalog::{
-    Change, LocalHost, Now, PortClaim, Rejected, Service, Snapshot, Timestamp, Upkeep, json,
+    Change, ExpiryPolicy, LocalHost, Now, PortClaim, RecordRejection, Service, Snapshot, Timestamp,
+    json,
 };
 use memberlist::{Event, Member, NodeState, Priority};
 use problem::{Problem, Reporter};
@@ -33,15 +34,15 @@ use rand_pcg::Pcg64Mcg;
 use routes::LocalClaimState;
 use tracing::{debug, info, warn};
 
-pub use self::cluster_time::SLEEP_MAX;
-use self::{instance_limit::Quota, step_timings::Timings};
+pub use self::cluster_time::SUSPEND_MAX;
+use self::{instance_limit::InstanceQuota, step_timings::Timings};
 use crate::{
     cluster_time::ClusterClock,
-    drains::{Drain, DrainOrder, HostDrain},
+    drains::{Drain, DrainOperation, HostDrain},
     member_meta::{Feature, Kind, MemberMeta},
     readiness::ReturningPeers,
-    replica::{Commanded, HoldOrder, RecordBroadcast, Replica, TooManyHolds},
-    route_ack::{Applied, RouteAcks},
+    replica::{DrainResult, HoldOperation, RecordBroadcast, Replica, TooManyHolds},
+    route_ack::{AckResult, RouteAcks},
     sync::{
         initial_sync::InitialSync,
         new_member_sync::NewMemberSync,
@@ -50,7 +51,7 @@ use crate::{
     },
 };
 use health::LocalUpdate;
-use sys::{log::log_limiter::LogLimiter, text::to_millis};
+use sys::{log::log_limiter::LogLimiter, text::format_timestamp_millis};
 
 /// Minimum time between two log lines about the same error with the same peer.
 const LOG_INTERVAL_MIN: Duration = Duration::from_secs(600);
@@ -65,7 +66,7 @@ const SYNC_DELAY: Duration = Duration::from_secs(1);
 const CONFLICTS_MAX: usize = 64;
 /// How long a name conflict is reported after it was last seen. Gossip does not signal when one
 /// ends.
-const CONFLICT_SHOWN: Duration = Duration::from_secs(300);
+const CONFLICT_REPORT_TTL: Duration = Duration::from_secs(300);
 
 /// A member that has joined or is gone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,13 +110,13 @@ pub enum Action {
     /// Notify subscribers of a member that has joined or is gone.
     MemberChanged(MemberChange),
     /// Store these instance drains, along with the host-wide drain, for the next agent.
-    Keep(Vec<Drain>),
+    StoreDrains(Vec<Drain>),
     /// Return the result of a route confirmation query to its caller.
     Applied {
         /// ID of the confirmation query.
         number: u64,
         /// Which hosts have applied the change.
-        applied: Applied,
+        applied: AckResult,
     },
 }
 
@@ -154,9 +155,9 @@ fn add(counter: &AtomicU64, number: usize) {
 /// The agent's cluster state machine: combines the replica with state exchanges, the cluster's time
 /// and route confirmations.
 #[derive(Debug)]
-pub struct Core {
+pub struct ClusterMachine {
     replica: Replica,
-    quota: Quota,
+    quota: InstanceQuota,
     limit_problems: Reporter,
     host_drain_problem: Reporter,
     initial_sync: InitialSync,
@@ -167,7 +168,7 @@ pub struct Core {
     clock: ClusterClock,
     route_acks: RouteAcks,
     /// Agents that support routing confirmation requests.
-    supporters: BTreeSet<String>,
+    routing_ack_peers: BTreeSet<String>,
     /// This host's uncorrected wall clock at the latest input.
     own_clock: Timestamp,
     /// Last logged clock correction, in seconds.
@@ -185,7 +186,7 @@ pub struct Core {
     actions: Vec<Action>,
 }
 
-impl Core {
+impl ClusterMachine {
     /// Creates a state machine around `replica`. Equal seeds and equal inputs give equal behaviour.
     pub fn new(replica: Replica, counters: Arc<Counters>, seed: u64) -> Self {
         let mut host_drain_problem = Reporter::default();
@@ -198,11 +199,11 @@ impl Core {
             sync_scheduler: SyncScheduler::default(),
             early_updates: EarlyUpdates::default(),
             replica,
-            quota: Quota::default(),
+            quota: InstanceQuota::default(),
             limit_problems: Reporter::default(),
             clock: ClusterClock::default(),
             route_acks: RouteAcks::default(),
-            supporters: BTreeSet::new(),
+            routing_ack_peers: BTreeSet::new(),
             own_clock: Timestamp::EPOCH,
             logged_correction: 0,
             clock_problem: Reporter::default(),
@@ -249,11 +250,11 @@ impl Core {
     }
 
     /// Takes the pending actions, in order.
-    pub fn actions(&mut self) -> Vec<Action> {
+    pub fn take_actions(&mut self) -> Vec<Action> {
         std::mem::take(&mut self.actions)
     }
 
-    /// Time of the next [`Core::tick`].
+    /// Time of the next [`ClusterMachine::tick`].
     pub fn next_deadline(&self) -> Option<Instant> {
         let deadlines = [
             self.replica.next_deadline(),
@@ -272,28 +273,28 @@ impl Core {
     /// software.
     fn is_agent(&self, name: &str) -> bool {
         let snapshot = self.snapshot();
-        *snapshot.hostname != *name && snapshot.members.get(name) == Some(&Upkeep::Membership)
+        *snapshot.hostname != *name && snapshot.members.get(name) == Some(&ExpiryPolicy::Membership)
     }
 
     /// Advances time.
     pub fn tick(&mut self, own: Now) {
         self.name_conflicts
             .retain(|_, (until, _)| *until > own.monotonic);
-        let now = self.time(own);
+        let now = self.cluster_now(own);
         self.request_clocks(now);
         let members = self.snapshot().members.size();
         let with = self
             .new_member_sync
-            .take(now.monotonic, members, &mut self.rng);
+            .take_due(now.monotonic, members, &mut self.rng);
         if let Some(address) = with {
             debug!(%address, "exchanging states with a new member");
             self.actions.push(Action::Exchange(address));
         }
-        if let Some(with) = self.sync_scheduler.take(now.monotonic) {
+        if let Some(with) = self.sync_scheduler.take_due(now.monotonic) {
             self.actions.push(Action::CatchUp(with));
         }
         for update in self.quota.take_admitted(now.monotonic) {
-            self.replica.local(update, now);
+            self.replica.handle_local_update(update, now);
         }
         self.replica.tick(now);
         self.apply_effects(now);
@@ -302,22 +303,27 @@ impl Core {
     }
 
     /// Handles an update from this host's own discovery and health checks.
-    pub fn local(&mut self, update: LocalUpdate, own: Now) {
-        let now = self.time(own);
+    pub fn handle_local_update(&mut self, update: LocalUpdate, own: Now) {
+        let now = self.cluster_now(own);
         if let Some(update) = self.quota.admit(update, now.monotonic) {
-            self.replica.local(update, now);
+            self.replica.handle_local_update(update, now);
         }
         self.apply_effects(now);
     }
 
     /// Starts or ends the drain of an instance of this host. Returns `None` if this host has no such
     /// instance.
-    pub fn order_drain(&mut self, id: &str, order: DrainOrder, own: Now) -> Option<Commanded> {
-        let now = self.time(own);
-        let commanded = self.replica.order_drain(id, order, now)?;
+    pub fn apply_drain_command(
+        &mut self,
+        id: &str,
+        order: DrainOperation,
+        own: Now,
+    ) -> Option<DrainResult> {
+        let now = self.cluster_now(own);
+        let commanded = self.replica.apply_drain_command(id, order, now)?;
         let service = &commanded.name;
-        if let DrainOrder::Drain { .. } = order {
-            let until = commanded.until.map(to_millis);
+        if let DrainOperation::Drain { .. } = order {
+            let until = commanded.until.map(format_timestamp_millis);
             info!(service, instance = id, until, "set to draining");
         } else {
             info!(service, instance = id, "no longer draining");
@@ -327,31 +333,31 @@ impl Core {
     }
 
     /// Starts or ends the drain of the whole host.
-    pub fn order_host_drain(&mut self, order: DrainOrder, own: Now) {
-        let now = self.time(own);
-        self.replica.order_host_drain(order, now);
+    pub fn apply_host_drain_command(&mut self, order: DrainOperation, own: Now) {
+        let now = self.cluster_now(own);
+        self.replica.apply_host_drain_command(order, now);
         self.apply_effects(now);
     }
 
     /// Starts, renews or ends the hold of a service.
-    pub(crate) fn order_hold(
+    pub(crate) fn apply_hold_command(
         &mut self,
         service: &str,
-        order: HoldOrder,
+        order: HoldOperation,
         own: Now,
     ) -> Result<(), TooManyHolds> {
-        let now = self.time(own);
-        let outcome = self.replica.order_hold(service, order, now);
+        let now = self.cluster_now(own);
+        let outcome = self.replica.apply_hold_command(service, order, now);
         self.apply_effects(now);
         outcome
     }
 
     /// Reports that the first join was tried. Later calls have no effect.
-    pub fn joined(&mut self, own: Now) {
+    pub fn first_join_attempted(&mut self, own: Now) {
         if self.replica.has_joined() {
             return;
         }
-        let now = self.time(own);
+        let now = self.cluster_now(own);
         self.initial_sync.join_tried(now.monotonic);
         self.complete_start(now);
     }
@@ -391,16 +397,16 @@ impl Core {
         if self.initial_sync.is_complete(ours, own, now.monotonic) {
             // Free the expected digest, which takes 8 KiB.
             self.initial_sync = InitialSync::default();
-            self.replica.joined(now);
+            self.replica.finish_first_join(now);
             self.apply_effects(now);
         }
     }
 
     /// Writes tombstones for all own services.
-    pub fn farewell(&mut self, own: Now) {
-        let now = self.time(own);
-        self.quota = Quota::default();
-        self.replica.farewell(now);
+    pub fn deregister_all(&mut self, own: Now) {
+        let now = self.cluster_now(own);
+        self.quota = InstanceQuota::default();
+        self.replica.deregister_all(now);
         info!(
             services = self.replica.effects.broadcasts.len(),
             "deregistered this host's services"
@@ -409,8 +415,8 @@ impl Core {
     }
 
     /// Handles an event from gossip.
-    pub fn gossip(&mut self, event: Event, own: Now) {
-        let now = self.time(own);
+    pub fn handle_gossip_event(&mut self, event: Event, own: Now) {
+        let now = self.cluster_now(own);
         self.handle_event(event, now);
         self.apply_effects(now);
         self.complete_start(now);
@@ -430,8 +436,9 @@ impl Core {
                     self.sync_scheduler.request_sync(now.monotonic + SYNC_DELAY);
                 }
                 self.new_member_sync
-                    .joined(&member, now.monotonic, &mut self.rng);
-                self.sync_scheduler.joined(&member.name, now.monotonic);
+                    .member_joined(&member, now.monotonic, &mut self.rng);
+                self.sync_scheduler
+                    .member_joined(&member.name, now.monotonic);
                 let meta = MemberMeta::parse(&member.meta);
                 if let Some(started) = meta.started {
                     self.replica.member_started(&member.name, started, now);
@@ -456,10 +463,10 @@ impl Core {
             Event::Left(member) => {
                 info!(node = member.name, state = ?member.state, "member is gone");
                 self.member_changed(&member);
-                self.new_member_sync.left(&member.name);
-                self.sync_scheduler.left(&member.name);
+                self.new_member_sync.member_left(&member.name);
+                self.sync_scheduler.member_left(&member.name);
                 self.clock.remove_peer(&member.name);
-                self.supporters.remove(&member.name);
+                self.routing_ack_peers.remove(&member.name);
                 self.replica.member_departed(&member, now);
             }
             Event::Conflict {
@@ -468,7 +475,7 @@ impl Core {
                 claimed,
             } => self.name_conflict(&name, existing, claimed, now),
             Event::Message(payload) => self.handle_record(&payload, now),
-            Event::RemoteState { state, join } => self.remote_state(&state, join, now),
+            Event::RemoteState { state, join } => self.handle_remote_state(&state, join, now),
         }
     }
 
@@ -487,9 +494,9 @@ impl Core {
         self.replica
             .set_never_waits(&member.name, !meta.supports(Feature::WaitingClaims));
         if meta.supports(Feature::RoutingAcks) {
-            self.supporters.insert(member.name.clone());
+            self.routing_ack_peers.insert(member.name.clone());
         } else {
-            self.supporters.remove(&member.name);
+            self.routing_ack_peers.remove(&member.name);
         }
     }
 
@@ -516,7 +523,7 @@ impl Core {
             .fix("set a different SIDECAR_NODE_NAME on each host and restart its agent");
         let conflict = self.name_conflicts.entry(name.to_owned());
         let (until, reporter) = conflict.or_insert_with(|| (now.monotonic, Reporter::default()));
-        *until = now.monotonic + CONFLICT_SHOWN;
+        *until = now.monotonic + CONFLICT_REPORT_TTL;
         reporter.set([problem]);
     }
 
@@ -530,25 +537,25 @@ impl Core {
         self.replica.enforce_limits(now);
         self.limit_problems.set(self.limit_problems());
         self.replica.review_holds(now);
-        self.replica.review_last(now);
+        self.replica.review_last_instances(now);
         self.replica.review_loopback_ports(now);
         self.replica.review_claims(now);
         let effects = std::mem::take(&mut self.replica.effects);
         add(&self.counters.records_broadcast, effects.broadcasts.len());
         add(&self.counters.changes, effects.changes.len());
         add(&self.counters.records_rejected, effects.rejected.len());
-        for id in effects.returned {
+        for id in effects.undrained {
             info!(instance = id, "no longer draining: the timeout has passed");
         }
         if let Some(drains) = self.replica.take_changed_drains() {
-            self.actions.push(Action::Keep(drains));
+            self.actions.push(Action::StoreDrains(drains));
             let problem = self.replica.host_drain().map(HostDrain::problem);
             self.host_drain_problem.set(problem);
         }
         for news in effects.broadcasts {
             let RecordBroadcast {
                 record,
-                brief,
+                is_status_only: brief,
                 received,
             } = news;
             let priority = Priority {
@@ -568,16 +575,16 @@ impl Core {
             .extend(effects.changes.into_iter().map(Action::Changed));
         let mut unconfirmed: BTreeMap<String, Vec<Arc<Service>>> = BTreeMap::new();
         for (record, why) in effects.rejected {
-            if why == Rejected::NoRoom {
+            if why == RecordRejection::NoRoom {
                 // Already reported as a problem of that host.
                 continue;
             }
-            if matches!(why, Rejected::Unconfirmed(_)) {
+            if matches!(why, RecordRejection::Unconfirmed(_)) {
                 let records = unconfirmed.entry(record.hostname.clone()).or_default();
                 records.push(record);
                 continue;
             }
-            if matches!(why, Rejected::Future(_)) {
+            if matches!(why, RecordRejection::Future(_)) {
                 // Either this host's clock or the peer's is wrong. An exchange will show which.
                 if self.is_agent(&record.hostname) {
                     self.sync_scheduler.enqueue(&record.hostname, now.monotonic);
@@ -594,7 +601,7 @@ impl Core {
             // The exchange brings the records of instances that exist. The host writes new tombstones for the others, as
             // the sender of the records may have missed the first ones.
             if self.is_agent(&host) && self.sync_scheduler.enqueue(&host, now.monotonic) {
-                self.answer(&host, &records);
+                self.send_records(&host, &records);
             }
         }
         for record in effects.foreign {

@@ -3,13 +3,13 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use catalog::{Digest, Now, Service, Status, Upkeep, json};
+use catalog::{Digest, ExpiryPolicy, Now, Service, Status, json};
 use tracing::{debug, warn};
 
-use super::{Action, Core, JOINS_BEFORE_SYNC, add};
+use super::{Action, ClusterMachine, JOINS_BEFORE_SYNC, add};
 use crate::{
     attachment_state::Attachment,
-    route_ack::Expected,
+    route_ack::ExpectedRecord,
     sync::{
         anti_entropy::{self, Message, TableComparison},
         short_status_message::StatusUpdate,
@@ -23,28 +23,28 @@ const SEED_SYNC_MEMBERS_MAX: usize = 64;
 /// than the time between extra state exchanges.
 const TABLE_EXCHANGE_INTERVAL_MIN: Duration = Duration::from_millis(900);
 
-impl Core {
+impl ClusterMachine {
     pub(super) fn handle_record(&mut self, payload: &Bytes, now: Now) {
         if payload.is_empty() {
             return;
         }
-        if StatusUpdate::is(payload) {
+        if StatusUpdate::has_prefix(payload) {
             return self.handle_status_update(payload, now);
         }
-        if Message::is(payload) {
+        if Message::has_magic(payload) {
             return self.handle_exchange(payload, false, now);
         }
         add(&self.counters.records_received, 1);
         match json::decode_service(payload) {
             Ok(record) => {
                 let record = Arc::new(record);
-                self.replica.remote(record.clone(), now);
+                self.replica.merge_remote(record.clone(), now);
                 let news = self.replica.effects.broadcasts.iter_mut();
                 for news in news.filter(|broadcast| Arc::ptr_eq(&broadcast.record, &record)) {
                     news.received = Some(payload.clone());
                 }
                 if let Some(updated) = self.early_updates.applied_to(&record) {
-                    self.replica.remote(updated, now);
+                    self.replica.merge_remote(updated, now);
                 }
             }
             Err(error) => self.count_undecodable("record", &error, now),
@@ -61,7 +61,7 @@ impl Core {
         };
         let stored = self.replica.record(&update.hostname, &update.id);
         match stored.and_then(|stored| update.applied_to(stored)) {
-            Some(record) => self.replica.remote(record, now),
+            Some(record) => self.replica.merge_remote(record, now),
             None if update.status == Status::Tombstone
                 && self.snapshot().dropped_until(&update.hostname) >= Some(update.updated) => {}
             None => {
@@ -69,7 +69,7 @@ impl Core {
                 let snapshot = self.snapshot();
                 match snapshot.members.get(update.hostname.as_str()) {
                     _ if *snapshot.hostname == *update.hostname => {}
-                    Some(Upkeep::Membership) => {
+                    Some(ExpiryPolicy::Membership) => {
                         self.sync_scheduler.enqueue(&update.hostname, now.monotonic);
                     }
                     Some(_) => {}
@@ -80,8 +80,8 @@ impl Core {
         }
     }
 
-    pub(super) fn remote_state(&mut self, state: &Bytes, join: bool, now: Now) {
-        if Message::is(state) {
+    pub(super) fn handle_remote_state(&mut self, state: &Bytes, join: bool, now: Now) {
+        if Message::has_magic(state) {
             return self.handle_exchange(state, join, now);
         }
         let records = match json::decode_state(state) {
@@ -92,19 +92,19 @@ impl Core {
             }
         };
         // Only after decoding: the state of another program, such as Serf, contains no records.
-        self.new_member_sync.exchanged();
+        self.new_member_sync.exchange_completed();
         if join {
             // The clocks have not been compared yet.
             self.sync_scheduler.request_sync(now.monotonic);
         }
         debug!(records = records.len(), join, "merging a peer's state");
-        self.replica.exchanged(None, records, now);
+        self.replica.merge_exchanged(None, records, now);
     }
 
     /// Merges a state that this host has fetched. Returns whether it then has the same records as the sender, as far as the
     /// state tells.
-    pub fn fetched(&mut self, state: &Bytes, attachment: Attachment, own: Now) -> bool {
-        let mut now = self.time(own);
+    pub fn merge_fetched(&mut self, state: &Bytes, attachment: Attachment, own: Now) -> bool {
+        let mut now = self.cluster_now(own);
         let mut root = None;
         if let Ok((
             head,
@@ -116,13 +116,13 @@ impl Core {
         )) = Message::decode(state)
         {
             now = self.record_peer_clock(&head, now);
-            let records = self.records(&records, now);
+            let records = self.decode_records(&records, now);
             // A host in gossip may know of hosts that the sender cannot reach.
             let is_complete = is_whole && attachment == Attachment::Detached;
-            self.replica.followed(records, is_complete, now);
+            self.replica.merge_fetched(records, is_complete, now);
             root = Some(position.root);
         } else {
-            self.remote_state(state, false, now);
+            self.handle_remote_state(state, false, now);
         }
         self.apply_effects(now);
         // The sender includes this host's records only while it lists this host as alive.
@@ -149,7 +149,7 @@ impl Core {
                 return;
             }
         };
-        self.note_comparison(&message);
+        self.record_comparison(&message);
         let now = self.record_peer_clock(&head, now);
         let from = head.from.as_str();
         match message {
@@ -171,8 +171,11 @@ impl Core {
                 self.handle_digest(&head, digest, join, now);
             }
             Message::Outline(outline) => {
-                let messages =
-                    anti_entropy::respond_to_outline(self.snapshot(), &outline, self.own_clock);
+                let messages = anti_entropy::respond_to_host_digests(
+                    self.snapshot(),
+                    &outline,
+                    self.own_clock,
+                );
                 self.send(from, messages);
             }
             Message::Want(hosts) => {
@@ -186,14 +189,14 @@ impl Core {
                 if !self.snapshot().members.contains_key(from) => {}
             // Both sides keep the newer version of each record, and return those that the other has in an older one.
             Message::Offer { buckets, records } => {
-                let records = self.records(&records, now);
-                let better = self.replica.offered(from, &buckets, records, now);
-                self.answer(from, &better);
+                let records = self.decode_records(&records, now);
+                let better = self.replica.merge_offer(from, &buckets, records, now);
+                self.send_records(from, &better);
             }
             Message::Answer { records } => {
-                let records = self.records(&records, now);
-                let better = self.replica.exchanged(Some(from), records, now);
-                self.answer(from, &better);
+                let records = self.decode_records(&records, now);
+                let better = self.replica.merge_exchanged(Some(from), records, now);
+                self.send_records(from, &better);
             }
             // The confirmation goes to the sender, and other software would mistake it for a
             // record.
@@ -203,23 +206,24 @@ impl Core {
                 is_routed,
                 records,
             } => {
-                let records = self.records(&records, now);
+                let records = self.decode_records(&records, now);
                 self.handle_confirm(from, number, is_routed, records, now);
             }
             Message::Confirmed { number } => {
-                self.route_acks.confirmed(from, number, now.monotonic);
+                self.route_acks
+                    .handle_confirmation(from, number, now.monotonic);
             }
         }
     }
 
     /// Cancels scheduled exchanges if `message` is the result of a catalog comparison, which makes
     /// them unnecessary.
-    fn note_comparison(&mut self, message: &Message) {
+    fn record_comparison(&mut self, message: &Message) {
         if let Message::Same { members } | Message::Digest { members, .. } = message {
-            self.new_member_sync.exchanged();
+            self.new_member_sync.exchange_completed();
             // The second half of an exchange must not cancel the requests that the first half made.
             if *members != TableComparison::NotCompared {
-                self.sync_scheduler.exchanged();
+                self.sync_scheduler.exchange_completed();
             }
         }
         if matches!(message, Message::Same { .. }) {
@@ -282,10 +286,12 @@ impl Core {
             }
             records.truncate(1);
         }
-        let expected = records.iter().map(|record| Expected::of(record, is_routed));
+        let expected = records
+            .iter()
+            .map(|record| ExpectedRecord::from_record(record, is_routed));
         self.route_acks
             .request_received(from, number, expected.collect(), now.monotonic);
-        self.replica.exchanged(Some(from), records, now);
+        self.replica.merge_exchanged(Some(from), records, now);
     }
 
     /// Starts a full exchange of member tables if a digest-only exchange found that they differ.
@@ -310,14 +316,15 @@ impl Core {
         }
     }
 
-    pub(super) fn answer(&mut self, to: &str, records: &[Arc<Service>]) {
-        let head = anti_entropy::MessageHeader::of(self.replica.snapshot(), self.own_clock);
-        let answers = anti_entropy::answers(&head, records);
+    pub(super) fn send_records(&mut self, to: &str, records: &[Arc<Service>]) {
+        let head =
+            anti_entropy::MessageHeader::from_snapshot(self.replica.snapshot(), self.own_clock);
+        let answers = anti_entropy::encode_record_batches(&head, records);
         self.send(to, answers);
     }
 
     /// Decodes a list of records, without the malformed ones.
-    fn records(&mut self, list: &[u8], now: Now) -> Vec<Service> {
+    fn decode_records(&mut self, list: &[u8], now: Now) -> Vec<Service> {
         match json::decode_records(list) {
             Ok(records) => self.valid_records(records, now),
             Err(error) => {

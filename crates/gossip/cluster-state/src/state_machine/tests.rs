@@ -1,13 +1,13 @@
 use std::sync::atomic::Ordering;
 
-use catalog::{Author, State, Status};
+use catalog::{Author, CatalogState, Status};
 use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    route_ack::{Routing, Subject},
+    route_ack::{AckSubject, ExpectedRouting},
     sync::anti_entropy::{self, TableComparison},
-    test_cluster::{Lab, Sleep, address, agent, checked, member, now, service},
+    test_cluster::{PauseKind, TestCluster, address, agent, checked, member, now, service},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -15,7 +15,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 const YEAR: i64 = 365 * 86_400;
 
 /// Clock correction of each host, in seconds.
-fn corrections(lab: &Lab) -> Vec<i64> {
+fn corrections(lab: &TestCluster) -> Vec<i64> {
     let hosts = lab.hosts.iter();
     let gauges = hosts.map(|host| &host.counters.clock_correction_seconds);
     // Messages have a latency.
@@ -26,8 +26,8 @@ fn corrections(lab: &Lab) -> Vec<i64> {
 }
 
 /// All hosts join through the first one, one after the other.
-fn joined(errors: &[i64]) -> Lab {
-    let mut lab = Lab::new(errors);
+fn joined(errors: &[i64]) -> TestCluster {
+    let mut lab = TestCluster::new(errors);
     for host in 1..errors.len() {
         lab.join(host, 0);
     }
@@ -76,14 +76,14 @@ fn wrong_clock_is_logged_with_the_remedy() {
 fn resumed_records_are_checked_by_the_first_input() {
     let record = |host, at| service(host, "s", at, Status::Alive);
     let later = 10_000_000;
-    let mut state = State::new("us", "c");
+    let mut state = CatalogState::new("us", "c");
     for host in ["us", "other"] {
-        state.member_up(host, Upkeep::Membership, now(later));
+        state.member_up(host, ExpiryPolicy::Membership, now(later));
         let stored = state.apply(record(host, later), Author::Own, now(later));
         stored.expect("own records are always accepted");
     }
-    let mut core = Core::new(Replica::resumed(state, now(100)), Arc::default(), 1);
-    core.local(checked(record("us", 0)), now(100));
+    let mut core = ClusterMachine::new(Replica::resumed(state, now(100)), Arc::default(), 1);
+    core.handle_local_update(checked(record("us", 0)), now(100));
     assert_eq!(core.snapshot().service("other", "s"), None);
     let ours = core.snapshot().service("us", "s").map(|own| own.updated);
     assert!(ours.is_some_and(|stamp| stamp <= now(101).wall), "{ours:?}");
@@ -93,7 +93,7 @@ fn resumed_records_are_checked_by_the_first_input() {
 
 #[test]
 fn status_update_that_overtakes_its_record_is_applied() {
-    let mut core = Core::new(
+    let mut core = ClusterMachine::new(
         Replica::new("us", "c", Vec::new(), now(100)),
         Arc::default(),
         1,
@@ -186,7 +186,7 @@ fn either_clock_of_two_hosts_may_be_set() {
 
 #[test]
 fn clock_corrected_before_the_join_has_no_effect() {
-    let mut lab = Lab::new(&[5 * YEAR]);
+    let mut lab = TestCluster::new(&[5 * YEAR]);
     lab.announce(0, "t");
     lab.run(MINUTE);
     lab.hosts[0].error = 0;
@@ -205,7 +205,7 @@ fn tombstones_stamped_by_a_wrong_clock_persist() {
     // Alone and with a clock years ahead, the first host removes its service. The other one is
     // stopped, and holds the service as alive.
     lab.declare_dead(1);
-    lab.sleep(1, Sleep::Stopped);
+    lab.sleep(1, PauseKind::Stopped);
     lab.hosts[0].error = 2 * YEAR;
     lab.run(MINUTE);
     lab.stop(0, "s");
@@ -217,7 +217,7 @@ fn tombstones_stamped_by_a_wrong_clock_persist() {
 
 #[test]
 fn suspended_host_revives_no_deleted_records() {
-    for how in [Sleep::Suspended, Sleep::Stopped] {
+    for how in [PauseKind::Suspended, PauseKind::Stopped] {
         for found_dead in [true, false] {
             let mut lab = joined(&[0, 0, 0]);
             lab.announce(2, "own");
@@ -249,7 +249,7 @@ fn suspended_host_revives_no_deleted_records() {
 fn resumed_host_shows_only_own_services_until_an_exchange() {
     let mut lab = joined(&[0, 0, 0]);
     lab.run(MINUTE);
-    lab.sleep(2, Sleep::Suspended);
+    lab.sleep(2, PauseKind::Suspended);
     lab.run(120 * MINUTE);
     lab.hosts[2].cut_off = true;
     lab.wake(2);
@@ -267,7 +267,7 @@ fn short_suspends_without_an_exchange_add_up() {
         let mut lab = joined(&[0, 0]);
         lab.run(MINUTE);
         for nap in 0..2 {
-            lab.sleep(1, Sleep::Suspended);
+            lab.sleep(1, PauseKind::Suspended);
             lab.run(40 * MINUTE);
             lab.hosts[1].cut_off = cut_off;
             lab.wake(1);
@@ -287,8 +287,8 @@ fn join_completes_when_records_have_arrived() {
         lab.join(host, 0);
         lab.run(SECOND / 10);
         // The reply has arrived, and the records are in transit.
-        lab.command(host, Core::joined);
-        let has_joined = |lab: &Lab| lab.hosts[host].core.replica().has_joined();
+        lab.command(host, ClusterMachine::first_join_attempted);
+        let has_joined = |lab: &TestCluster| lab.hosts[host].core.replica().has_joined();
         assert!(!has_joined(&lab));
         lab.hosts[host].cut_off = cut_off;
         let mut waited = Duration::ZERO;
@@ -321,7 +321,7 @@ fn joining_agent_compares_clocks_at_once() {
 fn impossible_stamps_cause_few_exchanges() {
     let mut lab = joined(&[0, 0, 0]);
     lab.run(MINUTE);
-    let same = |lab: &Lab| lab.hosts[0].counters.exchanges_same.load(Ordering::Relaxed);
+    let same = |lab: &TestCluster| lab.hosts[0].counters.exchanges_same.load(Ordering::Relaxed);
     let before = same(&lab);
     for _ in 0..600 {
         let record = service("h1", "x", 3_000_000_000, Status::Alive);
@@ -348,7 +348,7 @@ proptest! {
         through in proptest::collection::vec(any::<prop::sample::Index>(), 6),
         set in proptest::collection::vec((any::<prop::sample::Index>(), -3 * YEAR..3 * YEAR), 0..3),
     ) {
-        let mut lab = Lab::new(&errors);
+        let mut lab = TestCluster::new(&errors);
         for (host, through) in (1..errors.len()).zip(through) {
             lab.announce(host, "gone");
             lab.join(host, through.index(host));
@@ -374,7 +374,7 @@ proptest! {
 
 #[test]
 fn state_of_another_program_cancels_no_exchange() {
-    let mut core = Core::new(Replica::new("us", "c", [], now(100)), Arc::default(), 1);
+    let mut core = ClusterMachine::new(Replica::new("us", "c", [], now(100)), Arc::default(), 1);
     let serf = member("serf", 1, "\u{7f}role");
     let agent = member("agent", 2, "{\"Generation\":1}");
     for event in [
@@ -385,51 +385,54 @@ fn state_of_another_program_cancels_no_exchange() {
             join: true,
         },
     ] {
-        core.gossip(event, now(100));
+        core.handle_gossip_event(event, now(100));
     }
     core.tick(now(101));
-    assert!(core.actions().contains(&Action::Exchange(address(2))));
+    assert!(core.take_actions().contains(&Action::Exchange(address(2))));
 }
 
 #[test]
 fn accepted_record_is_relayed_unchanged() {
-    let mut core = Core::new(Replica::new("us", "c", [], now(100)), Arc::default(), 1);
+    let mut core = ClusterMachine::new(Replica::new("us", "c", [], now(100)), Arc::default(), 1);
     // A later version may add a key.
     let record = json::encode_service(&service("them", "1", 99, Status::Alive));
     let record = Bytes::from(record.replacen('{', "{ \"Later\":[1],", 1));
-    core.gossip(Event::Message(record.clone()), now(100));
-    let relayed = core.actions().into_iter().find_map(|action| match action {
-        Action::Broadcast { payload, .. } => Some(payload),
-        _ => None,
-    });
+    core.handle_gossip_event(Event::Message(record.clone()), now(100));
+    let relayed = core
+        .take_actions()
+        .into_iter()
+        .find_map(|action| match action {
+            Action::Broadcast { payload, .. } => Some(payload),
+            _ => None,
+        });
     assert_eq!(relayed, Some(record));
 }
 
 /// Covers the first eight members, and those after them.
 #[test]
 fn many_joins_cause_exchanges_until_the_member_tables_agree() {
-    let mut core = Core::new(Replica::new("us", "c", [], now(100)), Arc::default(), 1);
+    let mut core = ClusterMachine::new(Replica::new("us", "c", [], now(100)), Arc::default(), 1);
     let newcomer = |number: usize| Event::Joined(agent(&format!("m{number}"), number));
-    let caught_up = |core: &mut Core, at: u64| {
+    let caught_up = |core: &mut ClusterMachine, at: u64| {
         core.tick(now(at));
-        let actions = core.actions().into_iter();
+        let actions = core.take_actions().into_iter();
         actions
             .filter(|action| matches!(action, Action::CatchUp(_)))
             .count()
     };
-    let replied = |core: &mut Core, members: TableComparison, at: u64| {
+    let replied = |core: &mut ClusterMachine, members: TableComparison, at: u64| {
         let head = anti_entropy::MessageHeader {
             from: "m1".to_owned(),
             clock: now(at).wall,
         };
         let state = anti_entropy::Message::Same { members }.encode(&head);
-        core.gossip(Event::RemoteState { state, join: false }, now(at));
+        core.handle_gossip_event(Event::RemoteState { state, join: false }, now(at));
     };
     for few in 1..JOINS_BEFORE_SYNC {
-        core.gossip(newcomer(few), now(100));
+        core.handle_gossip_event(newcomer(few), now(100));
     }
     assert_eq!(caught_up(&mut core, 110), 0);
-    core.gossip(newcomer(JOINS_BEFORE_SYNC), now(110));
+    core.handle_gossip_event(newcomer(JOINS_BEFORE_SYNC), now(110));
     assert_eq!(caught_up(&mut core, 110), 0, "more joins may follow");
     assert_eq!(caught_up(&mut core, 111), 1);
     for at in 112..115 {
@@ -443,32 +446,34 @@ fn many_joins_cause_exchanges_until_the_member_tables_agree() {
     assert_eq!(caught_up(&mut core, 140), 0, "no further exchange");
 }
 
-fn status_at(lab: &Lab, seen_by: usize, id: &str) -> Status {
+fn status_at(lab: &TestCluster, seen_by: usize, id: &str) -> Status {
     let snapshot = lab.hosts[seen_by].core.snapshot();
     snapshot.service("h0", id).expect("known").status
 }
 
-const DRAIN: DrainOrder = DrainOrder::Drain { timeout: None };
+const DRAIN: DrainOperation = DrainOperation::Drain { timeout: None };
 
 /// Sends the first host a drain command for its instance `s`.
-fn order(lab: &mut Lab, order: DrainOrder) -> Commanded {
-    let commanded = lab.command(0, |core, now| core.order_drain("s", order, now));
+fn order(lab: &mut TestCluster, order: DrainOperation) -> DrainResult {
+    let commanded = lab.command(0, |core, now| core.apply_drain_command("s", order, now));
     commanded.expect("local instance")
 }
 
 /// Makes the first host request confirmations for its instance `s`.
-fn inquire(lab: &mut Lab, timeout: Duration) {
-    let subject = Subject::OwnRecord("s".into());
-    lab.command(0, |core, now| core.inquire(subject, timeout, false, now));
+fn inquire(lab: &mut TestCluster, timeout: Duration) {
+    let subject = AckSubject::OwnRecord("s".into());
+    lab.command(0, |core, now| {
+        core.start_ack_query(subject, timeout, false, now)
+    });
 }
 
 /// Returns the latest result of the first host's confirmation queries.
-fn outcome(lab: &Lab) -> Option<Applied> {
+fn outcome(lab: &TestCluster) -> Option<AckResult> {
     let applied = lab.hosts[0].applied.last();
     applied.map(|(_, applied)| applied.clone())
 }
 
-fn confirmed(applied: &Applied) -> Vec<String> {
+fn confirmed(applied: &AckResult) -> Vec<String> {
     applied.confirmed_hosts().cloned().collect()
 }
 
@@ -491,7 +496,7 @@ fn drain_is_confirmed_once_all_routes_include_it() {
     let kept = lab.hosts[0].kept.as_ref().map(Vec::len);
     assert_eq!(kept, Some(1));
 
-    order(&mut lab, DrainOrder::Undrain);
+    order(&mut lab, DrainOperation::Undrain);
     inquire(&mut lab, 30 * SECOND);
     lab.run(SECOND);
     let number = lab.hosts[0].applied.len();
@@ -506,7 +511,7 @@ fn drain_is_confirmed_once_all_routes_include_it() {
 fn silent_hosts_are_reported_and_dead_ones_not_awaited() {
     let mut lab = joined(&[0; 4]);
     lab.run(5 * SECOND);
-    lab.sleep(2, Sleep::Stopped);
+    lab.sleep(2, PauseKind::Stopped);
     lab.hosts[3].cut_off = true;
     order(&mut lab, DRAIN);
     inquire(&mut lab, 10 * SECOND);
@@ -555,13 +560,13 @@ fn undrain_with_go_sidecars_is_confirmed_by_agents_only() {
     let serf = member("serf", 9, &b"\xff\x81\xa4role\xa3web"[..]);
     for host in 0..2 {
         lab.command(host, |core, now| {
-            core.gossip(Event::Joined(go.clone()), now);
-            core.gossip(Event::Joined(serf.clone()), now);
+            core.handle_gossip_event(Event::Joined(go.clone()), now);
+            core.handle_gossip_event(Event::Joined(serf.clone()), now);
         });
     }
     order(&mut lab, DRAIN);
     lab.run(SECOND);
-    order(&mut lab, DrainOrder::Undrain);
+    order(&mut lab, DrainOperation::Undrain);
     inquire(&mut lab, 10 * SECOND);
     lab.run(SECOND / 2);
     assert_eq!(status_at(&lab, 1, "s"), Status::Unknown);
@@ -578,7 +583,7 @@ fn drain_timeout_reaches_all_hosts() {
     let mut lab = joined(&[0; 3]);
     lab.run(5 * SECOND);
     let timeout = Some(30 * SECOND);
-    let commanded = order(&mut lab, DrainOrder::Drain { timeout });
+    let commanded = order(&mut lab, DrainOperation::Drain { timeout });
     assert!(commanded.until.is_some());
     lab.run(29 * SECOND);
     for host in 0..3 {
@@ -595,15 +600,15 @@ fn drain_timeout_reaches_all_hosts() {
 fn agents_confirm_routing_of_a_remote_instance() {
     let mut lab = joined(&[0; 3]);
     lab.run(5 * SECOND);
-    let ask = |lab: &mut Lab, is_routed| {
+    let ask = |lab: &mut TestCluster, is_routed| {
         lab.command(1, |core, now| {
             let record = core.replica().record("h0", "s").expect("replicated record");
             let records = [record.clone()].into();
-            let subject = Subject::Routing(Routing { records, is_routed });
-            core.inquire(subject, 10 * SECOND, false, now)
+            let subject = AckSubject::Routing(ExpectedRouting { records, is_routed });
+            core.start_ack_query(subject, 10 * SECOND, false, now)
         });
     };
-    let results = |lab: &Lab| -> Vec<Vec<String>> {
+    let results = |lab: &TestCluster| -> Vec<Vec<String>> {
         let applied = lab.hosts[1].applied.iter();
         applied.map(|(_, applied)| confirmed(applied)).collect()
     };

@@ -45,7 +45,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use catalog::{
-    BUCKETS_BYTES, Buckets, Digest, OUTLINE_HOST_BYTES, Outline, OutlineComparison, Service,
+    BUCKETS_BYTES, Buckets, Digest, HOST_DIGEST_BYTES, HostDigestComparison, HostDigests, Service,
     Snapshot, Timestamp, bucket_of, decode_buckets, encode_buckets, json,
 };
 use data_encoding::BASE64;
@@ -75,11 +75,11 @@ const QUERY_ANSWER: u8 = b'!';
 pub const NORMAL_DIFFERENCES_MAX: usize = 8;
 
 /// Precedes the root in a JSON state.
-const GREETING_ROOT_FIELD: &str = ",\"Exchange\":\"";
+const HELLO_ROOT_FIELD: &str = ",\"Exchange\":\"";
 
 /// Maximum number of hosts in a per-host digest message, so that it takes half the maximum size of
 /// a stream message.
-const OUTLINE_MAX: usize = STREAM_USER_BYTES_MAX / 2 / OUTLINE_HOST_BYTES;
+const HOST_DIGESTS_MAX: usize = STREAM_USER_BYTES_MAX / 2 / HOST_DIGEST_BYTES;
 
 /// Bytes of records after which a message is complete; half of the maximum of a stream message.
 const BATCH_BYTES: usize = 512 * 1024;
@@ -110,7 +110,7 @@ pub enum TableComparison {
 
 /// A follower's position in a member's change feed. The default value matches no member.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Position {
+pub struct FeedPosition {
     /// Root of the catalog's digest.
     pub root: u64,
     /// Version of the member's snapshot. Unlike the root, it changes when a Go Sidecar refreshes a record.
@@ -156,7 +156,7 @@ pub enum Message {
         records: Bytes,
     },
     /// Hashes of the sender's records for each host.
-    Outline(Outline),
+    Outline(HostDigests),
     /// Requests the records of these hosts, identified by their name hashes in the per-host
     /// digests.
     Want(Vec<u64>),
@@ -182,14 +182,14 @@ pub enum Message {
     /// Request of a detached host for changes; see [`crate::detached::change_feed`].
     Follow {
         /// The state that the sender has.
-        position: Position,
+        position: FeedPosition,
         /// The sender's host key as written in metadata, which lets gossip reject an expelled host.
         host_key: Bytes,
     },
     /// Changes for a detached host.
     News {
         /// The feed position after applying these changes.
-        position: Position,
+        position: FeedPosition,
         /// Whether these are all live records.
         is_whole: bool,
         /// The records, as JSON.
@@ -225,7 +225,7 @@ pub enum MessageDecodeError {
 
 impl Message {
     /// Whether `bytes` are a message of this protocol and not JSON.
-    pub fn is(bytes: &[u8]) -> bool {
+    pub fn has_magic(bytes: &[u8]) -> bool {
         bytes.first() == Some(&MAGIC)
     }
 
@@ -305,16 +305,16 @@ impl Message {
                 let (records, rest) = read_number(&body)?;
                 let members = match rest {
                     [] => None,
-                    rest => Some(only_number(rest)?),
+                    rest => Some(read_exact_number(rest)?),
                 };
                 Self::Root { records, members }
             }
-            SAME => match read_members(&body)? {
+            SAME => match read_table_comparison(&body)? {
                 (members, []) => Self::Same { members },
                 _ => return None,
             },
             DIGEST => {
-                let (members, rest) = read_members(&body)?;
+                let (members, rest) = read_table_comparison(&body)?;
                 let digest = Box::new(Digest::from_bytes(rest)?);
                 Self::Digest { members, digest }
             }
@@ -323,8 +323,12 @@ impl Message {
                 records: body.slice(BUCKETS_BYTES..),
             },
             ANSWER => Self::Answer { records: body },
-            OUTLINE => Self::Outline(Outline::from_bytes(&body)?),
-            WANT => Self::Want(body.chunks(8).map(only_number).collect::<Option<_>>()?),
+            OUTLINE => Self::Outline(HostDigests::from_bytes(&body)?),
+            WANT => Self::Want(
+                body.chunks(8)
+                    .map(read_exact_number)
+                    .collect::<Option<_>>()?,
+            ),
             CONFIRM | CONFIRM_ROUTING => {
                 let (number, rest) = read_number(&body)?;
                 let (is_routed, records) = match rest {
@@ -339,15 +343,15 @@ impl Message {
                 }
             }
             CONFIRMED => Self::Confirmed {
-                number: only_number(&body)?,
+                number: read_exact_number(&body)?,
             },
             REACH => Self::Reach { address: body },
             FOLLOW => {
-                let (position, host_key) = Position::read(&body)?;
+                let (position, host_key) = FeedPosition::read(&body)?;
                 let host_key = body.slice_ref(host_key);
                 Self::Follow { position, host_key }
             }
-            NEWS => match Position::read(&body)? {
+            NEWS => match FeedPosition::read(&body)? {
                 (position, [flag @ (0 | 1), records @ ..]) => Self::News {
                     position,
                     is_whole: *flag == 1,
@@ -363,9 +367,9 @@ impl Message {
     }
 }
 
-impl Position {
+impl FeedPosition {
     /// Returns the position in `request`, if it is a [`Message::Follow`].
-    pub(crate) fn of_request(request: &Bytes) -> Option<Self> {
+    pub(crate) fn from_request(request: &Bytes) -> Option<Self> {
         if request.get(1) != Some(&FOLLOW) {
             return None;
         }
@@ -399,7 +403,7 @@ impl Position {
 
 impl MessageHeader {
     /// Header for messages of the host that made this snapshot.
-    pub fn of(ours: &Snapshot, clock: Timestamp) -> Self {
+    pub fn from_snapshot(ours: &Snapshot, clock: Timestamp) -> Self {
         let from = ours.hostname.to_string();
         Self { from, clock }
     }
@@ -443,11 +447,11 @@ fn read_number(bytes: &[u8]) -> Option<(u64, &[u8])> {
     Some((u64::from_le_bytes(*number), rest))
 }
 
-fn only_number(bytes: &[u8]) -> Option<u64> {
+fn read_exact_number(bytes: &[u8]) -> Option<u64> {
     bytes.try_into().ok().map(u64::from_le_bytes)
 }
 
-fn read_members(bytes: &[u8]) -> Option<(TableComparison, &[u8])> {
+fn read_table_comparison(bytes: &[u8]) -> Option<(TableComparison, &[u8])> {
     let all = [
         TableComparison::Same,
         TableComparison::Differ,
@@ -459,24 +463,24 @@ fn read_members(bytes: &[u8]) -> Option<(TableComparison, &[u8])> {
 
 /// Opening message to another agent. `clock` is this host's wall clock. `members` is the digest of
 /// its member table, if the table itself is not sent.
-pub fn opening(ours: &Snapshot, clock: Timestamp, members: Option<u64>) -> Bytes {
+pub fn opening_message(ours: &Snapshot, clock: Timestamp, members: Option<u64>) -> Bytes {
     let records = ours.digest.root();
-    Message::Root { records, members }.encode(&MessageHeader::of(ours, clock))
+    Message::Root { records, members }.encode(&MessageHeader::from_snapshot(ours, clock))
 }
 
 /// Opening message to a peer of unknown kind. It contains only this host's own records: right after
 /// a move to another cluster, the published catalog may still have those of the old one. An agent
 /// receives the rest from the writer in the same exchange; a Go Sidecar gets it with the first
 /// state exchange after it has become a member.
-pub fn greeting(ours: &Snapshot, clock: Timestamp) -> Bytes {
+pub fn hello_message(ours: &Snapshot, clock: Timestamp) -> Bytes {
     let mut own = Snapshot::empty(&ours.hostname, &ours.cluster_name);
     if let Some((name, host)) = ours.hosts.get_key_value(&ours.hostname) {
         own.hosts.insert_mut(name.clone(), host.clone());
     }
     let mut state = json::encode_replica(&own);
     if state.pop() == Some('}') {
-        state.push_str(GREETING_ROOT_FIELD);
-        BASE64.encode_append(&opening(ours, clock, None), &mut state);
+        state.push_str(HELLO_ROOT_FIELD);
+        BASE64.encode_append(&opening_message(ours, clock, None), &mut state);
         state.push('"');
     }
     state.push('}');
@@ -484,12 +488,12 @@ pub fn greeting(ours: &Snapshot, clock: Timestamp) -> Bytes {
 }
 
 /// Extracts the root message from a hello. It is the last field, so the state need not be parsed.
-fn root_of_greeting(state: &[u8]) -> Option<Bytes> {
+fn root_from_hello(state: &[u8]) -> Option<Bytes> {
     let state = state.strip_suffix(b"\"}")?;
     let length = state.iter().rev().position(|byte| *byte == b'"')?;
     let (before, root) = state.split_at(state.len() - length);
     let root = before
-        .ends_with(GREETING_ROOT_FIELD.as_bytes())
+        .ends_with(HELLO_ROOT_FIELD.as_bytes())
         .then_some(root)?;
     Some(BASE64.decode(root).ok()?.into())
 }
@@ -497,16 +501,16 @@ fn root_of_greeting(state: &[u8]) -> Option<Bytes> {
 /// Reply to `theirs`, the opening message of another member, when both sides send their member
 /// tables.
 pub fn reply(ours: &Snapshot, theirs: &Bytes, clock: Timestamp) -> Bytes {
-    let root = root_of_greeting(theirs);
+    let root = root_from_hello(theirs);
     let theirs = root.as_ref().unwrap_or(theirs);
-    if !Message::is(theirs) {
+    if !Message::has_magic(theirs) {
         return json::encode_replica(ours).into();
     }
     let same = match Message::decode(theirs) {
         Ok((_, Message::Root { records, .. })) => records == ours.digest.root(),
         _ => false,
     };
-    answer_root(ours, same, TableComparison::NotCompared, clock)
+    respond_to_root(ours, same, TableComparison::NotCompared, clock)
 }
 
 /// Reply when neither side sends its member table; `None` if `theirs` is not such an opening.
@@ -531,10 +535,15 @@ pub fn brief_reply(
     } else {
         TableComparison::Differ
     };
-    Some(answer_root(ours, same, members, clock))
+    Some(respond_to_root(ours, same, members, clock))
 }
 
-fn answer_root(ours: &Snapshot, same: bool, members: TableComparison, clock: Timestamp) -> Bytes {
+fn respond_to_root(
+    ours: &Snapshot,
+    same: bool,
+    members: TableComparison,
+    clock: Timestamp,
+) -> Bytes {
     let message = if same {
         Message::Same { members }
     } else {
@@ -543,39 +552,45 @@ fn answer_root(ours: &Snapshot, same: bool, members: TableComparison, clock: Tim
             digest: Box::new(Digest::clone(&ours.digest)),
         }
     };
-    message.encode(&MessageHeader::of(ours, clock))
+    message.encode(&MessageHeader::from_snapshot(ours, clock))
 }
 
 /// Returns the messages for a peer whose digest differs from this host's in `buckets`.
 pub fn respond_to_digest(ours: &Snapshot, buckets: &Buckets, clock: Timestamp) -> Vec<Bytes> {
-    if buckets.len() <= NORMAL_DIFFERENCES_MAX || ours.hosts.size() > OUTLINE_MAX {
-        return offers(ours, buckets, clock);
+    if buckets.len() <= NORMAL_DIFFERENCES_MAX || ours.hosts.size() > HOST_DIGESTS_MAX {
+        return encode_offers(ours, buckets, clock);
     }
-    vec![Message::Outline(ours.outline()).encode(&MessageHeader::of(ours, clock))]
+    vec![Message::Outline(ours.host_digests()).encode(&MessageHeader::from_snapshot(ours, clock))]
 }
 
 /// Returns the messages for a peer that has sent the per-host digests `theirs`.
-pub fn respond_to_outline(ours: &Snapshot, theirs: &Outline, clock: Timestamp) -> Vec<Bytes> {
-    let OutlineComparison {
+pub fn respond_to_host_digests(
+    ours: &Snapshot,
+    theirs: &HostDigests,
+    clock: Timestamp,
+) -> Vec<Bytes> {
+    let HostDigestComparison {
         offered,
         mut wanted,
     } = ours.compare(theirs);
     wanted.truncate(STREAM_USER_BYTES_MAX / 2 / size_of::<u64>());
-    let head = MessageHeader::of(ours, clock);
+    let head = MessageHeader::from_snapshot(ours, clock);
     let want = (!wanted.is_empty()).then(|| Message::Want(wanted).encode(&head));
-    want.into_iter().chain(answers(&head, &offered)).collect()
+    want.into_iter()
+        .chain(encode_record_batches(&head, &offered))
+        .collect()
 }
 
 /// Returns the messages for a peer that has requested the records of these hosts.
 pub fn respond_to_want(ours: &Snapshot, hosts: Vec<u64>, clock: Timestamp) -> Vec<Bytes> {
-    answers(
-        &MessageHeader::of(ours, clock),
+    encode_record_batches(
+        &MessageHeader::from_snapshot(ours, clock),
         ours.records_of_hosts(hosts),
     )
 }
 
 /// Offers of this host's records in the differing buckets.
-fn offers(ours: &Snapshot, differing: &Buckets, clock: Timestamp) -> Vec<Bytes> {
+fn encode_offers(ours: &Snapshot, differing: &Buckets, clock: Timestamp) -> Vec<Bytes> {
     let mut by_bucket: BTreeMap<usize, Vec<&Arc<Service>>> = differing
         .iter()
         .map(|bucket| (*bucket, Vec::new()))
@@ -587,7 +602,7 @@ fn offers(ours: &Snapshot, differing: &Buckets, clock: Timestamp) -> Vec<Bytes> 
     let mut offers = Vec::new();
     let mut batch = RecordBatch::default();
     let mut buckets = Buckets::default();
-    let head = MessageHeader::of(ours, clock);
+    let head = MessageHeader::from_snapshot(ours, clock);
     let mut close = |buckets: &mut Buckets, batch: &mut RecordBatch| {
         let message = Message::Offer {
             buckets: std::mem::take(buckets),
@@ -614,7 +629,7 @@ fn offers(ours: &Snapshot, differing: &Buckets, clock: Timestamp) -> Vec<Bytes> 
 }
 
 /// Splits records into [`Message::Answer`] messages of bounded size.
-pub fn answers<'a>(
+pub fn encode_record_batches<'a>(
     head: &MessageHeader,
     records: impl IntoIterator<Item = &'a Arc<Service>>,
 ) -> Vec<Bytes> {

@@ -54,7 +54,7 @@ impl NewMemberSync {
     }
 
     /// Handles a member that joined or came back after a failure.
-    pub fn joined(&mut self, member: &Member, now: Instant, rng: &mut impl Rng) {
+    pub fn member_joined(&mut self, member: &Member, now: Instant, rng: &mut impl Rng) {
         if member.name == self.us || member_meta::kind(&member.meta) == Kind::Foreign {
             return;
         }
@@ -67,24 +67,29 @@ impl NewMemberSync {
     }
 
     /// Handles a member that died or left.
-    pub fn left(&mut self, name: &str) {
+    pub fn member_left(&mut self, name: &str) {
         self.new_members.remove(name);
     }
 
     /// Handles a completed exchange with a member that holds records: it has this host's records,
     /// too.
-    pub fn exchanged(&mut self) {
+    pub fn exchange_completed(&mut self) {
         self.new_members.clear();
     }
 
-    /// Time of the next [`NewMemberSync::take`].
+    /// Time of the next [`NewMemberSync::take_due`].
     pub fn next_deadline(&self) -> Option<Instant> {
         self.due.filter(|_| !self.new_members.is_empty())
     }
 
     /// Returns the address for an exchange that is due, if this host is selected at random among
     /// `members`.
-    pub fn take(&mut self, now: Instant, members: usize, rng: &mut impl Rng) -> Option<SocketAddr> {
+    pub fn take_due(
+        &mut self,
+        now: Instant,
+        members: usize,
+        rng: &mut impl Rng,
+    ) -> Option<SocketAddr> {
         self.next_deadline().filter(|due| *due <= now)?;
         let new_members: Vec<SocketAddr> = std::mem::take(&mut self.new_members)
             .into_values()
@@ -131,12 +136,14 @@ mod tests {
 
         fn joined(&mut self, member: &Member) {
             self.members.insert(member.name.clone());
-            self.new_member_sync.joined(member, self.now, &mut self.rng);
+            self.new_member_sync
+                .member_joined(member, self.now, &mut self.rng);
         }
 
         fn take(&mut self) -> Option<SocketAddr> {
             let members = self.members.len();
-            self.new_member_sync.take(self.now, members, &mut self.rng)
+            self.new_member_sync
+                .take_due(self.now, members, &mut self.rng)
         }
 
         /// Advances to the next deadline. Returns the time until then and the result.
@@ -211,10 +218,10 @@ mod tests {
     fn received_state_or_leave_cancels_the_exchange() {
         let mut fixture = Fixture::new();
         fixture.joined(&agent(1));
-        fixture.new_member_sync.exchanged();
+        fixture.new_member_sync.exchange_completed();
         assert_eq!(fixture.new_member_sync.next_deadline(), None);
         fixture.joined(&agent(1));
-        fixture.new_member_sync.left("agent-1");
+        fixture.new_member_sync.member_left("agent-1");
         assert_eq!(fixture.new_member_sync.next_deadline(), None);
         // A member that returns counts as new again.
         fixture.joined(&agent(1));

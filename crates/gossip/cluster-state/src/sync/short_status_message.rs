@@ -26,7 +26,7 @@ const UPDATE: u8 = b'U';
 const FIXED_BYTES: usize = 16;
 /// Maximum number of updates buffered until their records arrive. Beyond that, the oldest is
 /// dropped.
-const EARLY_MAX: usize = 64;
+const EARLY_UPDATES_MAX: usize = 64;
 
 /// Compact message that changes only the status and timestamp of a record that the receiver already
 /// has.
@@ -50,7 +50,7 @@ pub struct EarlyUpdates(VecDeque<StatusUpdate>);
 impl EarlyUpdates {
     /// Keeps an update until its record arrives.
     pub fn keep(&mut self, update: StatusUpdate) {
-        if self.0.len() == EARLY_MAX {
+        if self.0.len() == EARLY_UPDATES_MAX {
             self.0.pop_front();
         }
         self.0.push_back(update);
@@ -74,7 +74,7 @@ impl EarlyUpdates {
 
 impl StatusUpdate {
     /// Whether `bytes` begin like a status update.
-    pub fn is(bytes: &[u8]) -> bool {
+    pub fn has_prefix(bytes: &[u8]) -> bool {
         bytes.starts_with(&[MAGIC, UPDATE])
     }
 
@@ -87,7 +87,7 @@ impl StatusUpdate {
         out.extend([MAGIC, UPDATE]);
         out.extend(updated.to_le_bytes());
         out.push(record.status.as_wire());
-        out.extend(content(record).to_le_bytes());
+        out.extend(short_content_hash(record).to_le_bytes());
         out.push(u8::try_from(host.len()).ok()?);
         out.extend(host);
         out.extend(record.id.as_bytes());
@@ -117,7 +117,7 @@ impl StatusUpdate {
 
     /// Returns the updated record, if `stored` has the content that the sender expects.
     pub fn applied_to(&self, stored: &Service) -> Option<Service> {
-        (content(stored) == self.content).then(|| Service {
+        (short_content_hash(stored) == self.content).then(|| Service {
             status: self.status,
             updated: self.updated,
             ..stored.clone()
@@ -125,7 +125,7 @@ impl StatusUpdate {
     }
 }
 
-fn content(record: &Service) -> u32 {
+fn short_content_hash(record: &Service) -> u32 {
     // Keep the low 32 bits.
     content_hash(record) as u32
 }
@@ -141,7 +141,7 @@ mod tests {
         let news = service("a", "1", 2, Status::Unhealthy);
         let bytes = StatusUpdate::encode(&news).expect("stamp in range");
         assert_eq!(bytes.len(), FIXED_BYTES + 2);
-        assert!(StatusUpdate::is(&bytes));
+        assert!(StatusUpdate::has_prefix(&bytes));
         let update = StatusUpdate::decode(&bytes).expect("valid update");
         assert_eq!(update.applied_to(&stored), Some(news));
         let other = Service {

@@ -62,7 +62,7 @@ impl SyncScheduler {
     }
 
     /// Handles a member that has joined.
-    pub fn joined(&mut self, name: &str, now: Instant) {
+    pub fn member_joined(&mut self, name: &str, now: Instant) {
         if self.awaiting_join.remove(name) {
             self.enqueue(name, now);
         }
@@ -83,17 +83,17 @@ impl SyncScheduler {
     }
 
     /// Handles a completed exchange.
-    pub fn exchanged(&mut self) {
+    pub fn exchange_completed(&mut self) {
         self.attempts_left = 0;
         self.next_attempt = None;
     }
 
     /// Handles a member that has gone.
-    pub fn left(&mut self, name: &str) {
+    pub fn member_left(&mut self, name: &str) {
         self.queue.remove(name);
     }
 
-    /// Time of the next [`SyncScheduler::take`].
+    /// Time of the next [`SyncScheduler::take_due`].
     pub fn next_deadline(&self) -> Option<Instant> {
         let queued = self.queue.values().min().copied();
         let soonest = [self.next_attempt, queued].into_iter().flatten().min()?;
@@ -105,7 +105,7 @@ impl SyncScheduler {
 
     /// Returns the member for an exchange that is due: its name, or `Some(None)` for a random
     /// member.
-    pub fn take(&mut self, now: Instant) -> Option<Option<String>> {
+    pub fn take_due(&mut self, now: Instant) -> Option<Option<String>> {
         self.next_deadline().filter(|at| *at <= now)?;
         let member = if let Some(attempts_left) = self.attempts_left.checked_sub(1) {
             self.attempts_left = attempts_left;
@@ -143,7 +143,7 @@ mod tests {
             for name in ["a", "b"] {
                 sync_scheduler.enqueue(name, now);
             }
-            let member = sync_scheduler.take(now);
+            let member = sync_scheduler.take_due(now);
             taken.extend(member.map(|member| (now - start, member)));
         }
         let expected = (0..3).flat_map(|round| {
@@ -159,12 +159,12 @@ mod tests {
         let start = Instant::now();
         let mut sync_scheduler = SyncScheduler::default();
         sync_scheduler.enqueue("a", start);
-        assert!(sync_scheduler.take(start).is_some());
+        assert!(sync_scheduler.take_due(start).is_some());
         // The member may have received the missing records since.
         sync_scheduler.enqueue("a", start + SECOND);
         let again = start + SAME_MEMBER_INTERVAL_MIN;
         assert_eq!(sync_scheduler.next_deadline(), Some(again));
-        assert_eq!(sync_scheduler.take(again), Some(Some("a".to_owned())));
+        assert_eq!(sync_scheduler.take_due(again), Some(Some("a".to_owned())));
         assert_eq!(sync_scheduler.next_deadline(), None);
     }
 
@@ -173,11 +173,11 @@ mod tests {
         let now = Instant::now();
         let mut sync_scheduler = SyncScheduler::default();
         sync_scheduler.enqueue_on_join("a");
-        sync_scheduler.joined("b", now);
+        sync_scheduler.member_joined("b", now);
         assert_eq!(sync_scheduler.next_deadline(), None);
-        sync_scheduler.joined("a", now);
-        assert_eq!(sync_scheduler.take(now), Some(Some("a".to_owned())));
-        sync_scheduler.joined("a", now);
+        sync_scheduler.member_joined("a", now);
+        assert_eq!(sync_scheduler.take_due(now), Some(Some("a".to_owned())));
+        sync_scheduler.member_joined("a", now);
         assert_eq!(sync_scheduler.next_deadline(), None, "once");
     }
 
@@ -187,16 +187,16 @@ mod tests {
             let mut now = Instant::now();
             let mut sync_scheduler = SyncScheduler::default();
             sync_scheduler.request_sync_until_answered(now);
-            assert_eq!(sync_scheduler.take(now), Some(None), "at once");
-            assert_eq!(sync_scheduler.take(now), None);
+            assert_eq!(sync_scheduler.take_due(now), Some(None), "at once");
+            assert_eq!(sync_scheduler.take_due(now), None);
             if answered {
-                sync_scheduler.exchanged();
+                sync_scheduler.exchange_completed();
             }
             let mut more = 0;
             while let Some(next) = sync_scheduler.next_deadline() {
                 assert_eq!(next, now + SYNC_INTERVAL_MIN);
                 now = next;
-                assert_eq!(sync_scheduler.take(now), Some(None));
+                assert_eq!(sync_scheduler.take_due(now), Some(None));
                 more += 1;
             }
             assert_eq!(more, if answered { 0 } else { 4 });
@@ -208,11 +208,11 @@ mod tests {
         let now = Instant::now();
         let mut sync_scheduler = SyncScheduler::default();
         sync_scheduler.enqueue("a", now);
-        sync_scheduler.left("a");
+        sync_scheduler.member_left("a");
         assert_eq!(sync_scheduler.next_deadline(), None);
-        assert_eq!(sync_scheduler.take(now), None);
+        assert_eq!(sync_scheduler.take_due(now), None);
         sync_scheduler.request_sync(now);
-        assert_eq!(sync_scheduler.take(now), Some(None));
+        assert_eq!(sync_scheduler.take_due(now), Some(None));
         assert_eq!(sync_scheduler.next_deadline(), None);
     }
 }

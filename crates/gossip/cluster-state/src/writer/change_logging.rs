@@ -10,7 +10,7 @@ use tracing::info;
 
 /// Maximum changes with their own line in one window. The others are counted in one line at its
 /// end.
-const TOLD_MAX: usize = 20;
+const LOGGED_PER_WINDOW_MAX: usize = 20;
 /// Length of a window. It starts with the first change after the previous window.
 const WINDOW: Duration = Duration::from_secs(1);
 /// Maximum number of instances that are remembered as not ready.
@@ -105,7 +105,7 @@ impl ChangeLog {
             .filter(|change| change.service.status != Status::Unknown)
         {
             self.began.get_or_insert(now);
-            if self.logged < TOLD_MAX {
+            if self.logged < LOGGED_PER_WINDOW_MAX {
                 self.logged += 1;
                 lines.push(Line::Change(change));
             } else {

@@ -9,8 +9,8 @@ use catalog::PortClaim;
 use routes::LocalClaimState;
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::state_file::{Kind, StateDirectory, StateFile},
-    task::changed,
+    files::state_file::{RetentionPolicy, StateDirectory, StateFile},
+    task::changed_or_shutdown,
 };
 use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
@@ -21,19 +21,19 @@ const FILE: StateFile = StateFile {
     // About a hundred bytes for each claim.
     bytes_max: 16 << 20,
     // An old copy could make the owner of a port wait.
-    kind: Kind::Current,
-    loss: "only the cluster remembers which services own their ports",
+    kind: RetentionPolicy::MustBeFresh,
+    loss_effect: "only the cluster remembers which services own their ports",
 };
 
 /// Delay after a write, per claim in the file. This keeps CPU use low during a burst of changes,
 /// however many claims there are. A host with a hundred claims waits 10 ms.
-const PAUSE_PER_CLAIM: Duration = Duration::from_micros(100);
+const WRITE_DELAY_PER_CLAIM: Duration = Duration::from_micros(100);
 
 /// The claim states to store.
 pub type StoredClaims = BTreeMap<PortClaim, LocalClaimState>;
 
 #[derive(Serialize, Deserialize)]
-struct Document {
+struct ClaimsFile {
     claims: Vec<Entry>,
 }
 
@@ -48,7 +48,7 @@ struct Entry {
 /// Loads the claim states that the previous agent stored; none if there is no readable file.
 /// Blocks.
 pub fn load(directory: &StateDirectory) -> StoredClaims {
-    let document = directory.load_json::<Document>(FILE);
+    let document = directory.load_json::<ClaimsFile>(FILE);
     let entries = document.into_iter().flat_map(|document| document.claims);
     entries
         .map(|entry| (entry.claim, entry.local_state))
@@ -56,25 +56,27 @@ pub fn load(directory: &StateDirectory) -> StoredClaims {
 }
 
 /// Stores the claim states after each change, and a last time at `shutdown`.
-pub async fn keep(
+pub async fn persist_changes(
     directory: StateDirectory,
     mut claims_rx: watch::Receiver<StoredClaims>,
     shutdown: CancellationToken,
 ) {
-    while changed(&mut claims_rx, &shutdown).await {
+    while changed_or_shutdown(&mut claims_rx, &shutdown).await {
         let local_claims = claims_rx.borrow_and_update().clone();
-        let pause = PAUSE_PER_CLAIM.mul_f64(local_claims.len() as f64);
-        directory.save_json(FILE, &document(local_claims)).await;
+        let pause = WRITE_DELAY_PER_CLAIM.mul_f64(local_claims.len() as f64);
+        directory
+            .save_json(FILE, &to_file_format(local_claims))
+            .await;
         shutdown.run_until_cancelled(sleep(pause)).await;
     }
 }
 
-fn document(local_claims: StoredClaims) -> Document {
+fn to_file_format(local_claims: StoredClaims) -> ClaimsFile {
     let entries = local_claims.into_iter();
     let claims = entries
         .map(|(claim, local_state)| Entry { claim, local_state })
         .collect();
-    Document { claims }
+    ClaimsFile { claims }
 }
 
 #[cfg(test)]
@@ -93,7 +95,7 @@ mod tests {
             r#"{"protocol":"udp","port":53,"service":"dns","mode":null,"tenure":"waiting"}]}"#
         );
         fs::write(path.path().join(FILE.name), content).unwrap();
-        let loaded = document(load(&directory));
+        let loaded = to_file_format(load(&directory));
         assert_eq!(serde_json::to_string(&loaded).unwrap(), content);
     }
 
@@ -113,9 +115,13 @@ mod tests {
         };
         let (claims_tx, claims_rx) = watch::channel(StoredClaims::new());
         let shutdown = CancellationToken::new();
-        let keeper = tokio::spawn(keep(directory.clone(), claims_rx, shutdown.clone()));
+        let keeper = tokio::spawn(persist_changes(
+            directory.clone(),
+            claims_rx,
+            shutdown.clone(),
+        ));
         // The paused clock stands still during a write.
-        let step = PAUSE_PER_CLAIM * 600;
+        let step = WRITE_DELAY_PER_CLAIM * 600;
         for (count, stored) in [(1000, 1000), (1001, 1001), (1002, 1001)] {
             claims_tx.send_replace(claims(count));
             sleep(step).await;
@@ -128,8 +134,8 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::released::assert_state_survives(FILE, |directory| {
-            FILE.encode(&document(load(directory)))
+        sys::release_fixtures::assert_state_survives(FILE, |directory| {
+            FILE.encode(&to_file_format(load(directory)))
         });
     }
 }

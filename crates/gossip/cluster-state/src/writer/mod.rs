@@ -18,15 +18,15 @@ use sys::journal::SharedJournal;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::{change_logging::ChangeLog, claims_file::StoredClaims, suspend::SuspendDetector};
-pub use crate::drains::{DrainOrder, InstanceKey};
+pub use crate::drains::{DrainOperation, InstanceKey};
 use crate::{
     attachment_state::Attachment,
-    drains::drains_file::Kept,
+    drains::drains_file::StoredDrains,
     readiness::{self, ReadinessGate, StartupProgress},
-    replica::{Commanded, HoldOrder, TooManyHolds},
-    route_ack::{Applied, RoutedState, Routing, Subject},
+    replica::{DrainResult, HoldOperation, TooManyHolds},
+    route_ack::{AckResult, AckSubject, ExpectedRouting, RoutedState},
     state_machine::{
-        Action, Core, MemberChange,
+        Action, ClusterMachine, MemberChange,
         step_timings::{Timing, Timings},
     },
 };
@@ -43,9 +43,9 @@ pub enum WriterCommand {
     /// The first join was tried, or has taken too long.
     Joined,
     /// Write tombstones for all local services, then reply.
-    Farewell(oneshot::Sender<()>),
+    DeregisterAll(oneshot::Sender<()>),
     /// Reply, to show that the writer is alive.
-    Answer(oneshot::Sender<()>),
+    Ping(oneshot::Sender<()>),
     /// Merge these departed hosts, and remove those that have expired.
     MergeDeparted(Vec<DepartedHost>),
     /// Stop waiting for this silent host.
@@ -63,7 +63,7 @@ pub struct DrainRequest {
     /// ID of the instance.
     pub id: String,
     /// Whether to drain or undrain.
-    pub order: DrainOrder,
+    pub order: DrainOperation,
     /// Timeout for the confirmations of all agents; `None` if the client does not wait for them.
     pub wait: Option<Duration>,
     /// Receives the outcome.
@@ -76,23 +76,23 @@ pub enum DrainOutcome {
     /// The command has been applied, or was already in effect.
     Done {
         /// The status of the instance.
-        done: Commanded,
+        done: DrainResult,
         /// Revision of the stored drains that contains the change.
-        kept: u64,
+        drains_revision: u64,
         /// The confirmations, if the client waits for them.
-        applied_rx: Option<oneshot::Receiver<Applied>>,
+        applied_rx: Option<oneshot::Receiver<AckResult>>,
     },
     /// No instance of this host has the ID.
-    NotHere,
+    UnknownInstance,
 }
 
 /// A drain command for the whole host.
 #[derive(Debug)]
 pub struct HostDrainRequest {
     /// Whether to drain or undrain.
-    pub order: DrainOrder,
+    pub order: DrainOperation,
     /// Receives the drains to store, once the published view shows the change.
-    pub reply_tx: oneshot::Sender<Kept>,
+    pub reply_tx: oneshot::Sender<StoredDrains>,
 }
 
 /// A command for the hold of a service.
@@ -101,7 +101,7 @@ pub struct HoldRequest {
     /// Name of the service.
     pub service: String,
     /// Whether to start, renew or end the hold.
-    pub order: HoldOrder,
+    pub order: HoldOperation,
     /// Receives the outcome, once the published view shows the change.
     pub reply_tx: oneshot::Sender<Result<(), TooManyHolds>>,
 }
@@ -116,7 +116,7 @@ pub struct RoutingRequest {
     /// Timeout for the confirmations.
     pub within: Duration,
     /// Receives the result. Dropping the receiver cancels the query.
-    pub applied_tx: oneshot::Sender<Applied>,
+    pub applied_tx: oneshot::Sender<AckResult>,
 }
 
 /// Inputs of the writer.
@@ -166,7 +166,7 @@ pub struct Outputs {
     /// Members that have joined or are gone.
     pub members: SharedJournal<MemberChange>,
     /// The drains to store for the next agent.
-    pub kept_tx: watch::Sender<Kept>,
+    pub stored_drains_tx: watch::Sender<StoredDrains>,
     /// The port claim states to store for the next agent.
     pub claims_tx: watch::Sender<StoredClaims>,
 }
@@ -174,17 +174,17 @@ pub struct Outputs {
 /// The catalog's single writer task: feeds inputs to the state machine and publishes the resulting
 /// views.
 #[derive(Debug)]
-pub struct Registry {
-    core: Core,
+pub struct CatalogWriter {
+    core: ClusterMachine,
     gossip: memberlist::Handle,
     awake: Arc<SuspendDetector>,
     outputs: Outputs,
     deriver: RouteDeriver,
     gate: ReadinessGate,
     /// Callers waiting for the result of a route confirmation query, by query ID.
-    applied_txs: BTreeMap<u64, oneshot::Sender<Applied>>,
+    applied_txs: BTreeMap<u64, oneshot::Sender<AckResult>>,
     /// Callers whose drain of the host is not in a published view yet.
-    host_drain_txs: Vec<oneshot::Sender<Kept>>,
+    host_drain_txs: Vec<oneshot::Sender<StoredDrains>>,
     /// Callers whose hold is not in a published view yet.
     hold_txs: Vec<oneshot::Sender<Result<(), TooManyHolds>>>,
     /// Changes that are not in a published snapshot yet.
@@ -192,11 +192,11 @@ pub struct Registry {
     log: ChangeLog,
 }
 
-impl Registry {
+impl CatalogWriter {
     /// Creates a writer for the state machine `core` that sends through `gossip` and reports to
     /// `awake` that it is alive.
     pub fn new(
-        core: Core,
+        core: ClusterMachine,
         gossip: memberlist::Handle,
         awake: Arc<SuspendDetector>,
         deriver: RouteDeriver,
@@ -222,7 +222,7 @@ impl Registry {
         self.publish(&inputs);
         while let Some(input) = inputs.next(self.next_deadline()).await {
             let until = Instant::now() + BATCH_TIME_MAX;
-            self.take(input, &mut inputs);
+            self.process_input(input, &mut inputs);
             for _ in 1..BATCH_MAX {
                 if Instant::now() >= until {
                     break;
@@ -230,7 +230,7 @@ impl Registry {
                 let Some(input) = inputs.try_next() else {
                     break;
                 };
-                self.take(input, &mut inputs);
+                self.process_input(input, &mut inputs);
             }
             self.publish(&inputs);
         }
@@ -249,7 +249,7 @@ impl Registry {
     /// Handles an input. Before finishing the join, it first handles the queued gossip events, as
     /// they contain the status that this host's services had before the agent restarted. Likewise,
     /// the members of a fetched table are handled before their records.
-    fn take(&mut self, input: Input, inputs: &mut Inputs) {
+    fn process_input(&mut self, input: Input, inputs: &mut Inputs) {
         self.core
             .set_loopback_ports(&inputs.host_rx.borrow(), now());
         if let Input::WriterCommand(WriterCommand::Joined | WriterCommand::Fetched(..)) = input {
@@ -264,15 +264,15 @@ impl Registry {
 
     fn handle(&mut self, input: Input) {
         let now = now();
-        let suspension = self.awake.seen(now.monotonic);
-        self.core.suspended(suspension);
+        let suspension = self.awake.record_activity(now.monotonic);
+        self.core.set_suspended_total(suspension);
         let timing = timing(&input);
         match input {
-            Input::Local(update) => self.core.local(update, now),
-            Input::Gossip(event) => self.core.gossip(event, now),
+            Input::Local(update) => self.core.handle_local_update(update, now),
+            Input::Gossip(event) => self.core.handle_gossip_event(event, now),
             Input::Drain(request) => self.drain(request, now),
             Input::HostDrain(request) => {
-                self.core.order_host_drain(request.order, now);
+                self.core.apply_host_drain_command(request.order, now);
                 self.host_drain_txs.push(request.reply_tx);
             }
             Input::Hold(request) => self.hold(request, now),
@@ -280,22 +280,22 @@ impl Registry {
                 let records = request.instances.iter();
                 let replica = self.core.replica();
                 let records = records.filter_map(|(host, id)| replica.record(host, id).cloned());
-                let subject = Subject::Routing(Routing {
+                let subject = AckSubject::Routing(ExpectedRouting {
                     records: records.collect(),
                     is_routed: request.is_routed,
                 });
-                self.inquire(subject, request.within, request.applied_tx, now);
+                self.start_ack_query(subject, request.within, request.applied_tx, now);
             }
-            Input::Routed(routed) => self.core.routed(routed, now),
-            Input::WriterCommand(WriterCommand::Joined) => self.core.joined(now),
-            Input::WriterCommand(WriterCommand::Farewell(done_tx)) => {
-                self.core.farewell(now);
+            Input::Routed(routed) => self.core.set_routed_state(routed, now),
+            Input::WriterCommand(WriterCommand::Joined) => self.core.first_join_attempted(now),
+            Input::WriterCommand(WriterCommand::DeregisterAll(done_tx)) => {
+                self.core.deregister_all(now);
                 // Hand the tombstones to gossip before the confirmation lets the agent leave.
                 self.execute_actions();
                 // The receiver is gone if the agent was told to exit at once.
                 let _ = done_tx.send(());
             }
-            Input::WriterCommand(WriterCommand::Answer(reply_tx)) => {
+            Input::WriterCommand(WriterCommand::Ping(reply_tx)) => {
                 // The caller may be stopping.
                 let _ = reply_tx.send(());
             }
@@ -306,7 +306,7 @@ impl Registry {
             Input::WriterCommand(WriterCommand::ClusterChanged) => self.core.cluster_changed(),
             Input::WriterCommand(WriterCommand::Fetched(state, attachment, is_same_tx)) => {
                 // The follower may be gone if the host has rejoined gossip meanwhile.
-                let _ = is_same_tx.send(self.core.fetched(&state, attachment, now));
+                let _ = is_same_tx.send(self.core.merge_fetched(&state, attachment, now));
             }
             Input::Tick => self.core.tick(now),
         }
@@ -317,19 +317,19 @@ impl Registry {
     }
 
     /// Starts a route confirmation query, and cancels those whose callers have gone.
-    fn inquire(
+    fn start_ack_query(
         &mut self,
-        subject: Subject,
+        subject: AckSubject,
         within: Duration,
-        applied_tx: oneshot::Sender<Applied>,
+        applied_tx: oneshot::Sender<AckResult>,
         now: Now,
     ) {
         let abandoned = self.applied_txs.extract_if(.., |_, tx| tx.is_closed());
         for (number, _) in abandoned {
-            self.core.cancel_inquiry(number);
+            self.core.cancel_ack_query(number);
         }
         let is_detached = self.gossip.is_detached();
-        let number = self.core.inquire(subject, within, is_detached, now);
+        let number = self.core.start_ack_query(subject, within, is_detached, now);
         self.applied_txs.insert(number, applied_tx);
     }
 
@@ -340,25 +340,25 @@ impl Registry {
             wait,
             reply_tx,
         } = request;
-        let Some(done) = self.core.order_drain(&id, order, now) else {
+        let Some(done) = self.core.apply_drain_command(&id, order, now) else {
             // The receiver is gone if the client has disconnected.
-            let _ = reply_tx.send(DrainOutcome::NotHere);
+            let _ = reply_tx.send(DrainOutcome::UnknownInstance);
             return;
         };
         let applied_rx = match wait {
             Some(within) => {
                 let (applied_tx, applied_rx) = oneshot::channel();
-                self.inquire(Subject::OwnRecord(id), within, applied_tx, now);
+                self.start_ack_query(AckSubject::OwnRecord(id), within, applied_tx, now);
                 Some(applied_rx)
             }
             None => None,
         };
         // Store the drains first: the outcome contains their revision.
         self.execute_actions();
-        let kept = self.outputs.kept_tx.borrow().revision;
+        let kept = self.outputs.stored_drains_tx.borrow().revision;
         let outcome = DrainOutcome::Done {
             done,
-            kept,
+            drains_revision: kept,
             applied_rx,
         };
         // The drain stays in force if the client has disconnected.
@@ -366,7 +366,9 @@ impl Registry {
     }
 
     fn hold(&mut self, request: HoldRequest, now: Now) {
-        let outcome = self.core.order_hold(&request.service, request.order, now);
+        let outcome = self
+            .core
+            .apply_hold_command(&request.service, request.order, now);
         if outcome.is_ok() {
             self.hold_txs.push(request.reply_tx);
         } else {
@@ -378,7 +380,7 @@ impl Registry {
     fn execute_actions(&mut self) {
         let started = Instant::now();
         let mut sends = false;
-        for action in self.core.actions() {
+        for action in self.core.take_actions() {
             sends |= matches!(action, Action::Broadcast { .. } | Action::Send { .. });
             match action {
                 Action::Broadcast {
@@ -407,7 +409,7 @@ impl Registry {
                 Action::MemberChanged(change) => {
                     (self.outputs.members).send_modify(|journal| journal.push(change));
                 }
-                Action::Keep(drains) => self.outputs.kept_tx.send_modify(|kept| {
+                Action::StoreDrains(drains) => self.outputs.stored_drains_tx.send_modify(|kept| {
                     kept.revision += 1;
                     kept.drains = drains;
                     kept.host = self.core.replica().host_drain();
@@ -447,18 +449,18 @@ impl Registry {
         self.core.set_host(&host);
         let catalog = self.core.snapshot();
         let replica = self.core.replica();
-        let mut awaited = replica.awaited();
+        let mut awaited = replica.pending_steps();
         if replica.has_joined() && !self.gate.is_open {
-            awaited.extend(readiness::awaited_homes(&host, catalog));
+            awaited.extend(readiness::pending_homes(&host, catalog));
             // While the discovery source itself is pending, its name is more informative.
             if host.awaits_published && awaited.is_empty() {
                 awaited.push(readiness::PUBLISHED);
             }
         }
         let progress = StartupProgress {
-            awaited,
+            pending: awaited,
             joined: replica.has_joined() && !self.core.awaits_peers(),
-            undecided: !self.gate.is_open && replica.is_undecided(),
+            undecided: !self.gate.is_open && replica.has_unknown_status(),
         };
         // Read before the gate may open: instances found at the start are not logged as changes.
         let is_started = self.gate.is_open;
@@ -473,7 +475,7 @@ impl Registry {
         self.outputs.view_tx.send_if_modified(|view| {
             let is_newer = view.catalog.version != catalog.version
                 || (is_routing && !Arc::ptr_eq(&view.routes, &routes))
-                || view.awaited != awaited
+                || view.pending_steps != awaited
                 || *view.host != host;
             if is_newer {
                 *view = Arc::new(View {
@@ -481,7 +483,7 @@ impl Registry {
                     routes,
                     host: Arc::new(host),
                     is_routing,
-                    awaited,
+                    pending_steps: awaited,
                 });
             }
             is_newer
@@ -495,7 +497,7 @@ impl Registry {
         }
         for reply_tx in self.host_drain_txs.drain(..) {
             // The command stays in effect if the client has disconnected.
-            let _ = reply_tx.send(self.outputs.kept_tx.borrow().clone());
+            let _ = reply_tx.send(self.outputs.stored_drains_tx.borrow().clone());
         }
         for reply_tx in self.hold_txs.drain(..) {
             // The hold of a client that has disconnected expires.
@@ -517,7 +519,7 @@ impl Inputs {
             Some(request) = self.routing_rx.recv() => Some(Input::Routing(request)),
             Ok(()) = self.routed_rx.changed() => Some(Input::Routed(self.routed_rx.borrow_and_update().clone())),
             Ok(()) = self.host_rx.changed() => Some(Input::Tick),
-            () = sys::task::until(deadline.map(Into::into)) => Some(Input::Tick),
+            () = sys::task::sleep_until_some(deadline.map(Into::into)) => Some(Input::Tick),
         }
     }
 

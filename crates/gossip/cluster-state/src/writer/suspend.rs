@@ -14,7 +14,7 @@ use std::{
 
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::state_machine::SLEEP_MAX;
+use crate::state_machine::SUSPEND_MAX;
 
 /// The clock that includes time spent suspended.
 #[cfg(target_os = "linux")]
@@ -45,7 +45,7 @@ impl SuspendDetector {
 
     /// Records that the writer handles an input, which it does at least once a minute. Returns the
     /// total time that the machine has been suspended since the start.
-    pub fn seen(&self, now: Instant) -> Duration {
+    pub fn record_activity(&self, now: Instant) -> Duration {
         let boot = boot_time();
         self.seen.store(boot.as_secs(), Ordering::Relaxed);
         let monotonic = now.saturating_duration_since(self.monotonic);
@@ -54,7 +54,7 @@ impl SuspendDetector {
 
     /// Whether the process has been stopped or suspended for so long that the last published
     /// catalog must not be sent to peers. The writer notices with its next input.
-    pub fn has_overslept(&self) -> bool {
+    pub fn was_suspended_too_long(&self) -> bool {
         let seen = Duration::from_secs(self.seen.load(Ordering::Relaxed));
         overslept(seen, boot_time())
     }
@@ -67,7 +67,7 @@ impl Default for SuspendDetector {
 }
 
 fn overslept(seen: Duration, now: Duration) -> bool {
-    now.saturating_sub(seen) >= SLEEP_MAX
+    now.saturating_sub(seen) >= SUSPEND_MAX
 }
 
 /// Time since the boot of this host.
@@ -82,8 +82,8 @@ mod tests {
     #[test]
     fn running_machine_has_no_suspended_time() {
         let awake = SuspendDetector::new();
-        assert!(awake.seen(Instant::now()) < Duration::from_secs(1));
-        assert!(!awake.has_overslept());
+        assert!(awake.record_activity(Instant::now()) < Duration::from_secs(1));
+        assert!(!awake.was_suspended_too_long());
     }
 
     #[test]
@@ -97,16 +97,16 @@ mod tests {
             monotonic: now,
             seen: AtomicU64::new(0),
         };
-        let missed = awake.seen(now);
+        let missed = awake.record_activity(now);
         assert!(missed >= before && missed <= boot_time());
-        assert!(awake.seen(now + missed * 2).is_zero());
+        assert!(awake.record_activity(now + missed * 2).is_zero());
     }
 
     #[test]
     fn hour_without_input_counts_as_suspended() {
         let seen = Duration::from_secs(500);
         let second = Duration::from_secs(1);
-        assert!(!overslept(seen, seen + SLEEP_MAX - second));
-        assert!(overslept(seen, seen + SLEEP_MAX));
+        assert!(!overslept(seen, seen + SUSPEND_MAX - second));
+        assert!(overslept(seen, seen + SUSPEND_MAX));
     }
 }

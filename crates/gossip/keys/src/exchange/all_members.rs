@@ -8,7 +8,7 @@ use memberlist::Member;
 use tracing::debug;
 
 use crate::{
-    exchange::{ExchangeError, ExpectedHost, Extent, Outcome, compat},
+    exchange::{ExchangeError, ExchangeOutcome, ExpectedHost, SyncScope, compat},
     store::KeyStore,
 };
 
@@ -20,8 +20,8 @@ impl KeyStore {
     pub(crate) async fn exchange_with_all(
         self: &Arc<Self>,
         members: Vec<Member>,
-        extent: Extent,
-    ) -> Vec<(Member, Result<Outcome, ExchangeError>)> {
+        extent: SyncScope,
+    ) -> Vec<(Member, Result<ExchangeOutcome, ExchangeError>)> {
         let exchanges = stream::iter(members).map(|member| async move {
             let outcome = match member_meta::host_key(&member.meta) {
                 Some(_) => {
@@ -33,7 +33,7 @@ impl KeyStore {
             if let Err(error) = &outcome {
                 debug!(peer = member.name, %error, "no exchange of keys");
             }
-            self.note_exchange(&member.name, outcome.is_ok());
+            self.record_exchange(&member.name, outcome.is_ok());
             (member, outcome)
         });
         exchanges.buffer_unordered(CONCURRENT_MAX).collect().await

@@ -9,29 +9,29 @@ use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use cluster_state::{
     member_meta::{self, Feature, MemberMeta},
-    peer_query::{self, QueryResponder, Topic},
+    peer_query::{self, QueryResponder, QueryTopic},
 };
 use memberlist::{Handle, KeysInUse, Member};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    exchange::{ANSWER_TIMEOUT, ExchangeError, Holding, Outcome, OwnKeys},
+    exchange::{EXCHANGE_TIMEOUT, ExchangeError, ExchangeOutcome, HolderStatus, ManualKeyStatus},
     key_document::KeyDocument,
-    peer_connection::Verification,
+    peer_connection::EncryptionFlags,
     store::KeyStore,
     trust::Trust,
 };
 
 #[derive(Serialize, Deserialize)]
-struct KeyQuestion {
+struct KeyQuery {
     /// The sender's serialised key document.
     gossip_keys: String,
 }
 
-impl peer_query::Question for KeyQuestion {
-    const TOPIC: Topic = Topic::Keys;
-    const TIMEOUT: Duration = ANSWER_TIMEOUT;
-    type Answer = KeyAnswer;
+impl peer_query::PeerQuery for KeyQuery {
+    const TOPIC: QueryTopic = QueryTopic::Keys;
+    const TIMEOUT: Duration = EXCHANGE_TIMEOUT;
+    type Response = KeyResponse;
 
     fn decode(content: &[u8]) -> Option<Self> {
         // Key queries are JSON; all other messages are binary.
@@ -43,12 +43,12 @@ impl peer_query::Question for KeyQuestion {
 }
 
 #[derive(Serialize, Deserialize)]
-struct KeyAnswer {
+struct KeyResponse {
     /// The responder's serialised key document, after adopting the sender's if that is newer;
     /// `None` if the responder's keys are operator-managed.
     gossip_keys: Option<String>,
     /// State of the responder's keys, if they are operator-managed.
-    own_keys: Option<OwnKeys>,
+    own_keys: Option<ManualKeyStatus>,
     survives_restart: bool,
     absent: BTreeSet<String>,
 }
@@ -59,7 +59,7 @@ pub(crate) fn lacks_host_key(member: &Member) -> bool {
 }
 
 /// Returns the serialised key document, or `None` while an expelled host could decrypt it.
-fn shareable(trust: &Trust) -> Option<String> {
+fn shareable_document(trust: &Trust) -> Option<String> {
     (!trust.has_compromised_key()).then(|| trust.document.encode().to_string())
 }
 
@@ -73,9 +73,9 @@ fn adopt(trust: &mut Trust, theirs: KeyDocument) {
 pub(crate) async fn exchange(
     store: &Arc<KeyStore>,
     member: &Member,
-) -> Result<Outcome, ExchangeError> {
+) -> Result<ExchangeOutcome, ExchangeError> {
     if !MemberMeta::parse(&member.meta).supports(Feature::GossipKeys) {
-        return Err(unsupported());
+        return Err(unsupported_error());
     }
     exchange_at(store, member.addr).await
 }
@@ -84,42 +84,43 @@ pub(crate) async fn exchange(
 pub(crate) async fn exchange_at(
     store: &Arc<KeyStore>,
     address: SocketAddr,
-) -> Result<Outcome, ExchangeError> {
-    let (Some(gossip), Some(gossip_keys)) = (store.gossip(), shareable(&store.trust())) else {
-        return Err(unsupported());
+) -> Result<ExchangeOutcome, ExchangeError> {
+    let (Some(gossip), Some(gossip_keys)) = (store.gossip(), shareable_document(&store.trust()))
+    else {
+        return Err(unsupported_error());
     };
-    let question = KeyQuestion { gossip_keys };
-    let answer = peer_query::ask_at(gossip, &store.own().name, address, &question);
-    let answer: KeyAnswer = answer.await.map_err(ExchangeError::Compat)?;
+    let question = KeyQuery { gossip_keys };
+    let answer = peer_query::query_address(gossip, &store.identity().name, address, &question);
+    let answer: KeyResponse = answer.await.map_err(ExchangeError::Compat)?;
     if let Some(own_keys) = answer.own_keys {
-        return Ok(Outcome::OwnKeys(own_keys));
+        return Ok(ExchangeOutcome::OwnKeys(own_keys));
     }
     if let Some(theirs) = answer.gossip_keys.as_deref().and_then(KeyDocument::decode) {
         store.update_async(move |trust| adopt(trust, theirs)).await;
     }
-    Ok(Outcome::Shared(Holding {
+    Ok(ExchangeOutcome::Shared(HolderStatus {
         survives_restart: answer.survives_restart,
         absent: answer.absent,
-        ..Holding::default()
+        ..HolderStatus::default()
     }))
 }
 
-fn unsupported() -> ExchangeError {
+fn unsupported_error() -> ExchangeError {
     ExchangeError::Compat(peer_query::unsupported())
 }
 
 /// Starts responding to the key queries of other agents.
 pub fn serve(responder: &QueryResponder, store: Arc<KeyStore>) {
-    responder.start(move |question| answer(&store, &question));
+    responder.add_handler(move |question| respond(&store, &question));
 }
 
 /// Like [`serve`], for an agent with operator-managed keys.
-pub fn serve_own_keys(responder: &QueryResponder, gossip: Handle) {
-    responder.start(move |question| answer_with_own_keys(&gossip.keys(), &question));
+pub fn serve_manual_keys(responder: &QueryResponder, gossip: Handle) {
+    responder.add_handler(move |question| respond_with_manual_keys(&gossip.keys(), &question));
 }
 
 /// Responds to a key query. Blocks.
-fn answer(store: &KeyStore, question: &KeyQuestion) -> Option<KeyAnswer> {
+fn respond(store: &KeyStore, question: &KeyQuery) -> Option<KeyResponse> {
     let theirs = KeyDocument::decode(&question.gossip_keys)?;
     if !store.gossip()?.members().iter().any(lacks_host_key) {
         return None;
@@ -127,23 +128,23 @@ fn answer(store: &KeyStore, question: &KeyQuestion) -> Option<KeyAnswer> {
     // Adopt before responding: the agent that coordinates a change takes the response as
     // confirmation that this host has its key document.
     store.update(|trust| adopt(trust, theirs));
-    Some(KeyAnswer {
+    Some(KeyResponse {
         survives_restart: store.survives_restart(),
-        absent: tokio::runtime::Handle::current().block_on(store.absent()),
-        gossip_keys: Some(shareable(&store.trust())?),
+        absent: tokio::runtime::Handle::current().block_on(store.absent_members()),
+        gossip_keys: Some(shareable_document(&store.trust())?),
         own_keys: None,
     })
 }
 
-fn answer_with_own_keys(keys: &KeysInUse, question: &KeyQuestion) -> Option<KeyAnswer> {
+fn respond_with_manual_keys(keys: &KeysInUse, question: &KeyQuery) -> Option<KeyResponse> {
     let theirs = KeyDocument::decode(&question.gossip_keys)?;
-    let own_keys = OwnKeys::new(
+    let own_keys = ManualKeyStatus::new(
         &theirs,
         &|key| keys.contains(key),
         keys.first() == Some(theirs.primary()),
-        Verification::of(keys),
+        EncryptionFlags::from_keys(keys),
     );
-    Some(KeyAnswer {
+    Some(KeyResponse {
         gossip_keys: None,
         own_keys: Some(own_keys),
         survives_restart: true,

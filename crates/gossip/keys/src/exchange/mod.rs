@@ -33,11 +33,11 @@ use crate::{
     guest_connection::IncomingGuest,
     key_document::KeyDocument,
     now,
-    peer_connection::{Greeting, OwnHost, PeerConnection, Verification},
+    peer_connection::{EncryptionFlags, Hello, HostIdentity, PeerConnection},
     roster::{Id, Roster},
     store::KeyStore,
-    token::{Invited, Secret},
-    trust::{Peer, Refusal, Trust, passes},
+    token::{InvitationCredentials, Secret},
+    trust::{Peer, Rejection, Trust, passes},
 };
 
 /// Timeout for connecting, including the TLS handshake. Linux retransmits a lost SYN after 1 s and
@@ -45,32 +45,32 @@ use crate::{
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout for a whole exchange. An agent saves the keys before it responds, and its disk may be
 /// busy.
-pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for connecting back to a candidate. Allows for one lost SYN.
 const CONNECT_BACK_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Wire form of the key document and the roster.
 #[derive(Serialize, Deserialize)]
-struct Share {
+struct TrustMessage {
     document: String,
     roster: Roster,
 }
 
 /// The server's final message in an exchange.
 #[derive(Serialize, Deserialize)]
-struct Answer {
-    share: Share,
-    holding: Holding,
+struct ExchangeResponse {
+    share: TrustMessage,
+    holding: HolderStatus,
 }
 
 /// Status that an agent reports along with its keys.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Holding {
+pub(crate) struct HolderStatus {
     /// Whether the agent would still have the keys after a restart.
     pub(crate) survives_restart: bool,
-    /// Names of the members that the agent considers offline; see [`KeyStore::absent`].
+    /// Names of the members that the agent considers offline; see [`KeyStore::absent_members`].
     pub(crate) absent: BTreeSet<String>,
-    /// Names of the followers that have fetched the current key; see [`KeyStore::supplied`].
+    /// Names of the followers that have fetched the current key; see [`KeyStore::synced_followers`].
     #[serde(default)]
     pub(crate) supplied: BTreeSet<String>,
     /// For a candidate: why the server could not connect back to the candidate's address.
@@ -80,7 +80,7 @@ pub(crate) struct Holding {
 
 /// How a host's operator-managed keys compare with the client's keys.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct OwnKeys {
+pub(crate) struct ManualKeyStatus {
     /// Whether the host accepts the client's next key. True if there is none.
     pub(crate) has_next: bool,
     /// Whether the host has the same primary key as the client.
@@ -91,14 +91,14 @@ pub(crate) struct OwnKeys {
     pub(crate) verify_outgoing: bool,
 }
 
-impl OwnKeys {
+impl ManualKeyStatus {
     /// Compares a host's keys with the client's `document`. `has_key` tells whether the host
     /// accepts a key.
     fn new(
         document: &KeyDocument,
         has_key: &dyn Fn(&Key) -> bool,
         encrypts_with_key: bool,
-        switches: Verification,
+        switches: EncryptionFlags,
     ) -> Self {
         Self {
             has_next: document.next().is_none_or(has_key),
@@ -111,11 +111,11 @@ impl OwnKeys {
 
 /// Result of an exchange.
 #[derive(Debug)]
-pub(crate) enum Outcome {
+pub(crate) enum ExchangeOutcome {
     /// The peer has this agent's keys, or had newer ones, which this agent has adopted.
-    Shared(Holding),
+    Shared(HolderStatus),
     /// The peer's keys are operator-managed.
-    OwnKeys(OwnKeys),
+    OwnKeys(ManualKeyStatus),
 }
 
 /// Error of an exchange.
@@ -123,10 +123,10 @@ pub(crate) enum Outcome {
 pub(crate) enum ExchangeError {
     /// The other host does not trust this one.
     #[error(transparent)]
-    Refused(Refusal),
+    Refused(Rejection),
     /// This host does not trust the other one.
     #[error("it has no valid gossip key")]
-    Untrusted(Refusal),
+    Untrusted(Rejection),
     #[error("another host answers at its address")]
     OtherHost,
     #[error(transparent)]
@@ -148,20 +148,20 @@ pub(crate) enum ExpectedHost<'a> {
 
 /// How much of the roster an exchange transfers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Extent {
+pub(crate) enum SyncScope {
     /// The host list is sent only if the two sides know different expulsions.
-    News,
+    Updates,
     /// The server always sends its host list.
     Census,
 }
 
-impl Share {
+impl TrustMessage {
     /// Builds the message for a peer, if the peer is trusted. `expulsions` is the digest from the
     /// peer's greeting; if it matches ours, the host list is omitted.
-    fn of(trust: &Trust, peer: &Peer, expulsions: Option<Id>) -> Result<Self, Refusal> {
-        trust.judge(peer)?;
+    fn for_peer(trust: &Trust, peer: &Peer, expulsions: Option<Id>) -> Result<Self, Rejection> {
+        trust.authorize(peer)?;
         let roster = match expulsions == Some(trust.roster.expulsions_digest()) {
-            true => trust.roster.decisions(),
+            true => trust.roster.without_hosts(),
             false => trust.roster.clone(),
         };
         let document = trust.document.encode().to_string();
@@ -176,7 +176,7 @@ impl Share {
     }
 }
 
-async fn within<T, E: From<io::Error>>(
+async fn with_timeout<T, E: From<io::Error>>(
     time: Duration,
     work: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
@@ -185,12 +185,12 @@ async fn within<T, E: From<io::Error>>(
 }
 
 /// The client's last step: sends its keys and roster, if any, and returns the server's.
-async fn trade(
+async fn swap_trust(
     connection: &mut PeerConnection,
-    share: Option<Share>,
-) -> Result<(Trust, Holding), ExchangeError> {
+    share: Option<TrustMessage>,
+) -> Result<(Trust, HolderStatus), ExchangeError> {
     connection.send(&share).await?;
-    let answer: Result<Answer, Refusal> = connection.receive().await?;
+    let answer: Result<ExchangeResponse, Rejection> = connection.receive().await?;
     let answer = answer.map_err(ExchangeError::Refused)?;
     Ok((answer.share.decode()?, answer.holding))
 }
@@ -201,38 +201,38 @@ impl KeyStore {
         self: &Arc<Self>,
         address: SocketAddr,
         expected: ExpectedHost<'_>,
-        extent: Extent,
-    ) -> Result<Outcome, ExchangeError> {
-        within(ANSWER_TIMEOUT, async {
+        extent: SyncScope,
+    ) -> Result<ExchangeOutcome, ExchangeError> {
+        with_timeout(EXCHANGE_TIMEOUT, async {
             let mut connection = self.dial(address).await?;
-            let mut greeting = self.greeting();
-            greeting.expulsions.take_if(|_| extent == Extent::Census);
+            let mut greeting = self.hello();
+            greeting.expulsions.take_if(|_| extent == SyncScope::Census);
             connection.send(&greeting).await?;
-            let (theirs, peer) = connection.receive_greeting().await?;
+            let (theirs, peer) = connection.receive_hello().await?;
             if matches!(expected, ExpectedHost::Named(name) if name != peer.name) {
                 return Err(ExchangeError::OtherHost);
             }
-            self.go_on(connection, theirs, peer).await
+            self.finish_exchange(connection, theirs, peer).await
         })
         .await
     }
 
     /// The client's part after the greetings.
-    async fn go_on(
+    async fn finish_exchange(
         self: &Arc<Self>,
         mut connection: PeerConnection,
-        theirs: Greeting,
+        theirs: Hello,
         peer: Peer,
-    ) -> Result<Outcome, ExchangeError> {
+    ) -> Result<ExchangeOutcome, ExchangeError> {
         let untrusted = ExchangeError::Untrusted;
         // Authorise the peer before believing its rejection: an untrusted host must not convince
         // this one that it was expelled.
-        self.trust().judge(&peer).map_err(untrusted)?;
+        self.trust().authorize(&peer).map_err(untrusted)?;
         // An expulsion is final. A host that still accepts this one has just not heard of it yet.
-        if let Some(Refusal::Expelled(command)) = theirs.refusal.clone() {
-            let own = self.own().clone();
+        if let Some(Rejection::Expelled(command)) = theirs.refusal.clone() {
+            let own = self.identity().clone();
             self.update_async(move |trust| {
-                trust.note_own_expulsion(own.fingerprint, &own.name, command);
+                trust.record_own_expulsion(own.fingerprint, &own.name, command);
             })
             .await;
         }
@@ -240,42 +240,49 @@ impl KeyStore {
             return Err(ExchangeError::Refused(refusal));
         }
         let greeted = peer.clone();
-        let greet = move |trust: &mut Trust| trust.greet(&greeted, now());
+        let greet = move |trust: &mut Trust| trust.enrol_if_trusted(&greeted, now());
         self.update_async(greet).await.map_err(untrusted)?;
         if let Some(switches) = theirs.own_keys {
-            return Ok(Outcome::OwnKeys(compare(&self.document(), peer, switches)));
+            return Ok(ExchangeOutcome::OwnKeys(compare_manual_keys(
+                &self.document(),
+                peer,
+                switches,
+            )));
         }
-        let share = Share::of(&self.trust(), &peer, theirs.expulsions).map_err(untrusted)?;
-        let (news, holding) = trade(&mut connection, Some(share)).await?;
-        let learn = move |trust: &mut Trust| trust.learn(&peer, news, now());
+        let share =
+            TrustMessage::for_peer(&self.trust(), &peer, theirs.expulsions).map_err(untrusted)?;
+        let (news, holding) = swap_trust(&mut connection, Some(share)).await?;
+        let learn = move |trust: &mut Trust| trust.merge_from_peer(&peer, news, now());
         self.update_async(learn).await.map_err(untrusted)?;
-        Ok(Outcome::Shared(holding))
+        Ok(ExchangeOutcome::Shared(holding))
     }
 
     /// Fetches the keys with this host's invitation, if its inviter is at this address.
     pub(crate) async fn redeem(
         self: &Arc<Self>,
         address: SocketAddr,
-        invited: &Invited,
-    ) -> Result<Holding, ExchangeError> {
-        within(ANSWER_TIMEOUT, async {
+        invited: &InvitationCredentials,
+    ) -> Result<HolderStatus, ExchangeError> {
+        with_timeout(EXCHANGE_TIMEOUT, async {
             let mut connection = self.dial(address).await?;
             if connection.peer != invited.inviter {
                 return Err(ExchangeError::OtherHost);
             }
-            let greeting = Greeting {
+            let greeting = Hello {
                 passes: Vec::new(),
                 expulsions: None,
                 invitation: Some(invited.secret.clone()),
-                ..self.greeting()
+                ..self.hello()
             };
             connection.send(&greeting).await?;
-            let (theirs, peer) = connection.receive_greeting().await?;
+            let (theirs, peer) = connection.receive_hello().await?;
             if let Some(refusal) = theirs.refusal {
                 return Err(ExchangeError::Refused(refusal));
             }
-            let (granted, holding) = trade(&mut connection, None).await?;
-            let is_new = self.update_async(move |trust| trust.accept(granted)).await;
+            let (granted, holding) = swap_trust(&mut connection, None).await?;
+            let is_new = self
+                .update_async(move |trust| trust.adopt_granted(granted))
+                .await;
             if is_new && self.candidacy.is_none() {
                 info!(inviter = peer.name, "the invitation has admitted this host");
             }
@@ -286,22 +293,26 @@ impl KeyStore {
 
     async fn dial(&self, address: SocketAddr) -> Result<PeerConnection, ExchangeError> {
         if let Some(command) = self.expulsion() {
-            return Err(ExchangeError::Refused(Refusal::Expelled(command)));
+            return Err(ExchangeError::Refused(Rejection::Expelled(command)));
         }
         let of_agent = self.candidacy.as_ref().map(|candidacy| &candidacy.gossip);
         let gossip = self.gossip().or(of_agent);
         let gossip = gossip.ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected))?;
-        let connecting = async { self.own().begin(gossip.connect(address).await?).await };
-        Ok(within(CONNECT_TIMEOUT, connecting).await?)
+        let connecting = async {
+            self.identity()
+                .connect(gossip.connect(address).await?)
+                .await
+        };
+        Ok(with_timeout(CONNECT_TIMEOUT, connecting).await?)
     }
 
-    fn greeting(&self) -> Greeting {
-        let (trust, own) = (self.trust(), self.own());
-        Greeting {
+    fn hello(&self) -> Hello {
+        let (trust, own) = (self.trust(), self.identity());
+        Hello {
             expulsions: Some(trust.roster.expulsions_digest()),
             is_detached: self.is_follower(),
             candidate: self.candidacy.as_ref().map(|candidacy| candidacy.address),
-            ..own.greeting(trust.passes(own.fingerprint))
+            ..own.hello(trust.passes(own.fingerprint))
         }
     }
 
@@ -309,28 +320,28 @@ impl KeyStore {
     async fn answer(
         self: &Arc<Self>,
         mut connection: PeerConnection,
-        theirs: Greeting,
+        theirs: Hello,
         peer: Peer,
     ) -> io::Result<()> {
-        let received = self.receive(&theirs, peer).await;
-        let mut greeting = self.greeting();
+        let received = self.enrol_client(&theirs, peer).await;
+        let mut greeting = self.hello();
         greeting.refusal = received.clone().err();
         connection.send(&greeting).await?;
         let peer = received.map_err(io::Error::other)?;
-        if let Some(share) = connection.receive::<Option<Share>>().await? {
+        if let Some(share) = connection.receive::<Option<TrustMessage>>().await? {
             let (news, peer) = (share.decode()?, peer.clone());
             // A rejection is detected again below, and sent to the client there.
             let _ = self
-                .update_async(move |trust| trust.learn(&peer, news, now()))
+                .update_async(move |trust| trust.merge_from_peer(&peer, news, now()))
                 .await;
         }
         // Respond only after the merge: the agent that coordinates a change takes the response as
         // confirmation that this host has its keys.
         let store = self.clone();
-        let holding = Holding {
+        let holding = HolderStatus {
             survives_restart: blocking(move || store.survives_restart()).await,
-            absent: self.absent().await,
-            supplied: self.supplied(),
+            absent: self.absent_members().await,
+            supplied: self.synced_followers(),
             cannot_connect: self
                 .connect_back(theirs.candidate)
                 .await
@@ -338,13 +349,13 @@ impl KeyStore {
                 .map(|error| error.to_string()),
         };
         let trust = self.trust();
-        let share = Share::of(&trust, &peer, theirs.expulsions);
+        let share = TrustMessage::for_peer(&trust, &peer, theirs.expulsions);
         let is_supplied = theirs.is_detached && share.is_ok();
         connection
-            .send(&share.map(|share| Answer { share, holding }))
+            .send(&share.map(|share| ExchangeResponse { share, holding }))
             .await?;
         if is_supplied {
-            self.note_supplied(peer.name, &trust.document);
+            self.record_synced_follower(peer.name, &trust.document);
         }
         Ok(())
     }
@@ -352,36 +363,36 @@ impl KeyStore {
     /// Checks that a candidate's address is reachable, which the candidate cannot test itself.
     async fn connect_back(&self, candidate: Option<SocketAddr>) -> io::Result<()> {
         if let Some((gossip, address)) = self.gossip().zip(candidate) {
-            within(CONNECT_BACK_TIMEOUT, gossip.connect(address)).await?;
+            with_timeout(CONNECT_BACK_TIMEOUT, gossip.connect(address)).await?;
         }
         Ok(())
     }
 
     /// Enrols a client by its passes or its invitation.
-    async fn receive(
+    async fn enrol_client(
         self: &Arc<Self>,
-        greeting: &Greeting,
+        greeting: &Hello,
         mut peer: Peer,
-    ) -> Result<Peer, Refusal> {
+    ) -> Result<Peer, Rejection> {
         if self.expulsion().is_some() {
-            return Err(Refusal::NotServing);
+            return Err(Rejection::NotServing);
         }
-        if greeting.cluster != self.own().cluster {
-            return Err(Refusal::OtherCluster);
+        if greeting.cluster != self.identity().cluster {
+            return Err(Rejection::OtherCluster);
         }
-        if greeting.candidate.is_some() && self.is_moving.load(Ordering::SeqCst) {
-            return Err(Refusal::Moving);
+        if greeting.candidate.is_some() && self.is_switching_cluster.load(Ordering::SeqCst) {
+            return Err(Rejection::Moving);
         }
         let namesake = self.gossip().and_then(|gossip| gossip.member(&peer.name));
         let twin =
             namesake.filter(|member| greeting.candidate.is_some_and(|own| own != member.addr));
-        let (own, invitation) = (self.own().fingerprint, greeting.invitation.clone());
+        let (own, invitation) = (self.identity().fingerprint, greeting.invitation.clone());
         self.update_async(move |trust| {
             if let Some(twin) = twin {
                 // Authorise on a copy, so that an untrusted host learns no member's address and a
                 // candidate does not use up its invitation.
                 enrol(&mut trust.clone(), own, invitation.as_ref(), &mut peer)?;
-                return Err(Refusal::NameTaken(twin.addr));
+                return Err(Rejection::NameTaken(twin.addr));
             }
             let enrolled = enrol(trust, own, invitation.as_ref(), &mut peer);
             let (host, fingerprint) = (&peer.name, peer.fingerprint.short());
@@ -403,20 +414,29 @@ fn enrol(
     own: Fingerprint,
     invitation: Option<&Secret>,
     peer: &mut Peer,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     match invitation {
         Some(secret) => trust.admit(own, &secret.0, peer, now()),
-        None => trust.greet(peer, now()),
+        None => trust.enrol_if_trusted(peer, now()),
     }
 }
 
 /// Compares a peer's keys with `document`, using the passes that the peer sent.
-fn compare(document: &KeyDocument, mut peer: Peer, switches: Verification) -> OwnKeys {
+fn compare_manual_keys(
+    document: &KeyDocument,
+    mut peer: Peer,
+    switches: EncryptionFlags,
+) -> ManualKeyStatus {
     let all = peer.clone();
     // The first pass belongs to the peer's primary key.
     peer.passes.truncate(1);
-    let encrypts_with_key = peer.has(document.primary());
-    OwnKeys::new(document, &|key| all.has(key), encrypts_with_key, switches)
+    let encrypts_with_key = peer.has_key(document.primary());
+    ManualKeyStatus::new(
+        document,
+        &|key| all.has_key(key),
+        encrypts_with_key,
+        switches,
+    )
 }
 
 /// Serves incoming peer connections, with either source of keys.
@@ -425,7 +445,7 @@ pub enum KeyServer {
     /// Agent-managed keys, and the channel that receives guest connections.
     Store(Arc<KeyStore>, mpsc::Sender<IncomingGuest>),
     /// Operator-managed keys, which are read from the gossip handle.
-    OwnKeys(OwnHost, Handle),
+    OwnKeys(HostIdentity, Handle),
 }
 
 impl KeyServer {
@@ -438,20 +458,25 @@ impl KeyServer {
             let server = self.clone();
             sys::task::spawn_in(&mut tasks, async move {
                 let peer = incoming.stream.peer_addr().ok();
-                if let Err(error) = within(ANSWER_TIMEOUT, server.answer(incoming)).await {
+                if let Err(error) =
+                    with_timeout(EXCHANGE_TIMEOUT, server.serve_connection(incoming)).await
+                {
                     debug!(?peer, %error, "a call has failed");
                 }
             });
         }
     }
 
-    async fn answer(&self, AppConnection { stream, turn }: AppConnection) -> io::Result<()> {
+    async fn serve_connection(
+        &self,
+        AppConnection { stream, turn }: AppConnection,
+    ) -> io::Result<()> {
         let own = match self {
-            Self::Store(store, _) => store.own(),
+            Self::Store(store, _) => store.identity(),
             Self::OwnKeys(own, _) => own,
         };
         let mut connection = own.accept(stream).await?;
-        let (theirs, peer) = connection.receive_greeting().await?;
+        let (theirs, peer) = connection.receive_hello().await?;
         match (self, theirs.guest) {
             (Self::Store(store, _), None) => store.answer(connection, theirs, peer).await,
             (Self::Store(_, guests_tx), Some(purpose)) => {
@@ -465,8 +490,8 @@ impl KeyServer {
             }
             (Self::OwnKeys(_, gossip), _) => {
                 let keys = gossip.keys();
-                let mut greeting = own.greeting(passes(own.fingerprint, keys.iter()));
-                greeting.own_keys = Some(Verification::of(&keys));
+                let mut greeting = own.hello(passes(own.fingerprint, keys.iter()));
+                greeting.own_keys = Some(EncryptionFlags::from_keys(&keys));
                 connection.send(&greeting).await
             }
         }

@@ -17,13 +17,13 @@ use tokio::{
 };
 
 /// Timeout for the ping at one address.
-const PING_WITHIN: Duration = Duration::from_secs(5);
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum length of the response, an ack or an error.
 const RESPONSE_BYTES_MAX: u64 = 4096;
 
 /// The member to ping.
 #[derive(Debug, Clone, Copy)]
-pub struct Receiver<'a> {
+pub struct ProbeTarget<'a> {
     /// Its gossip address.
     pub address: SocketAddr,
     /// The member's name; empty to match any member.
@@ -36,9 +36,9 @@ pub struct Receiver<'a> {
 
 /// Returns whether a member accepts gossip encrypted with `key`, or plain text if `key` is `None`.
 /// Returns `None` if the member does not respond.
-pub async fn is_accepted(key: Option<&Key>, receiver: Receiver<'_>) -> Option<bool> {
+pub async fn is_accepted(key: Option<&Key>, receiver: ProbeTarget<'_>) -> Option<bool> {
     let mut envelope = match key {
-        Some(key) => Envelope::default().only(key.clone()),
+        Some(key) => Envelope::default().with_only_key(key.clone()),
         None => Envelope::default(),
     };
     envelope.label = receiver.label.into();
@@ -61,7 +61,7 @@ pub async fn is_accepted(key: Option<&Key>, receiver: Receiver<'_>) -> Option<bo
         stream.read_to_end(&mut response).await.ok()
     };
     // Use whatever was received, even if the connection failed or timed out.
-    let _ = timeout(PING_WITHIN, exchange).await;
+    let _ = timeout(PING_TIMEOUT, exchange).await;
     let filter = ClusterFilter {
         name: receiver.cluster.to_owned(),
         accept_missing: true,

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use cluster_state::join::{
-    KeyRenewal, Renewal,
+    KeyRenewal, RenewalOutcome,
     seeds::{SeedError, SeedErrorKind},
 };
 use futures_util::{
@@ -15,10 +15,10 @@ use futures_util::{
 use sys::task::blocking;
 
 use crate::{
-    exchange::{ExchangeError, ExpectedHost, Extent, Holding, compat},
+    exchange::{ExchangeError, ExpectedHost, HolderStatus, SyncScope, compat},
     store::KeyStore,
-    token::Invited,
-    trust::Refusal,
+    token::InvitationCredentials,
+    trust::Rejection,
 };
 
 /// The keys of an agent as its [`cluster_state::join::Joiner`] needs them.
@@ -34,24 +34,26 @@ impl KeyRenewal for SeedKeys {
         self.0.expulsion().is_some()
     }
 
-    fn renew(&self, seeds: Vec<SocketAddr>) -> BoxFuture<'_, Renewal> {
+    fn renew(&self, seeds: Vec<SocketAddr>) -> BoxFuture<'_, RenewalOutcome> {
         Box::pin(async move {
             let mut reasons = BTreeMap::new();
             if !self.0.lacks_keys() {
                 match self.catch_up(&seeds).await {
-                    Renewal::Unchanged(found) if !self.is_expelled() => reasons = found,
+                    RenewalOutcome::Unchanged(found) if !self.is_expelled() => reasons = found,
                     renewal => return renewal,
                 }
             }
             let Some(invited) = self.0.invitation() else {
-                return Renewal::Unchanged(reasons);
+                return RenewalOutcome::Unchanged(reasons);
             };
             match self.redeem(invited, &seeds).await {
-                Ok(()) => Renewal::Renewed,
+                Ok(()) => RenewalOutcome::Renewed,
                 // If the host already has keys, an unreachable inviter is not why it cannot join.
-                Err(Unadmitted::Unanswered(_)) if !self.is_due() => Renewal::Unchanged(reasons),
-                Err(Unadmitted::Refused(error) | Unadmitted::Unanswered(error)) => {
-                    Renewal::Unchanged(BTreeMap::from_iter(
+                Err(RedeemError::Unanswered(_)) if !self.is_due() => {
+                    RenewalOutcome::Unchanged(reasons)
+                }
+                Err(RedeemError::Refused(error) | RedeemError::Unanswered(error)) => {
+                    RenewalOutcome::Unchanged(BTreeMap::from_iter(
                         seeds.iter().map(|seed| (*seed, error.clone())),
                     ))
                 }
@@ -61,24 +63,28 @@ impl KeyRenewal for SeedKeys {
 }
 
 /// Reason why an invitation could not be redeemed.
-pub(crate) enum Unadmitted {
+pub(crate) enum RedeemError {
     /// The inviter rejected the invitation.
     Refused(SeedError),
     /// The inviter was not asked, or not reached.
     Unanswered(SeedError),
 }
 
-pub(crate) fn failure(kind: SeedErrorKind, reason: impl ToString) -> SeedError {
+pub(crate) fn seed_error(kind: SeedErrorKind, reason: impl ToString) -> SeedError {
     let reason = reason.to_string();
     SeedError { kind, reason }
 }
 
 impl SeedKeys {
-    async fn redeem(&self, invited: Invited, seeds: &[SocketAddr]) -> Result<(), Unadmitted> {
+    async fn redeem(
+        &self,
+        invited: InvitationCredentials,
+        seeds: &[SocketAddr],
+    ) -> Result<(), RedeemError> {
         let store = self.0.clone();
         if !blocking(move || store.can_save()).await {
             let reason = "an invitation works only once, and this host cannot store the key in SIDECAR_STATE_DIR";
-            return Err(Unadmitted::Unanswered(failure(
+            return Err(RedeemError::Unanswered(seed_error(
                 SeedErrorKind::NotStored,
                 reason,
             )));
@@ -86,11 +92,11 @@ impl SeedKeys {
         redeem_at_any(&self.0, &invited, seeds).await.map(drop)
     }
 
-    async fn catch_up(&self, seeds: &[SocketAddr]) -> Renewal {
+    async fn catch_up(&self, seeds: &[SocketAddr]) -> RenewalOutcome {
         let attempts = seeds.iter().map(async |seed| {
             match self
                 .0
-                .exchange(*seed, ExpectedHost::Any, Extent::News)
+                .exchange(*seed, ExpectedHost::Any, SyncScope::Updates)
                 .await
             {
                 // An agent without a host key closes the connection, so try the legacy exchange.
@@ -100,17 +106,19 @@ impl SeedKeys {
         });
         let outcomes = join_all(attempts).await;
         if outcomes.iter().any(Result::is_ok) {
-            return Renewal::Renewed;
+            return RenewalOutcome::Renewed;
         }
         // A host that has missed a change is refused by hosts that still show a pass for its key.
         let was_member = self.0.trust().roster.hosts.len() > 1;
         let reasons = seeds.iter().zip(outcomes).filter_map(|(seed, outcome)| {
             let error = match outcome.err()? {
-                ExchangeError::Refused(refusal @ Refusal::Expelled(_)) => refused(refusal),
-                ExchangeError::Untrusted(Refusal::Expelled(_)) => {
-                    failure(SeedErrorKind::Expelled, "that host was expelled")
+                ExchangeError::Refused(refusal @ Rejection::Expelled(_)) => {
+                    rejection_error(refusal)
                 }
-                ExchangeError::Untrusted(_) | ExchangeError::Compat(_) if was_member => failure(
+                ExchangeError::Untrusted(Rejection::Expelled(_)) => {
+                    seed_error(SeedErrorKind::Expelled, "that host was expelled")
+                }
+                ExchangeError::Untrusted(_) | ExchangeError::Compat(_) if was_member => seed_error(
                     SeedErrorKind::Stranger,
                     "that agent does not have this cluster's key",
                 ),
@@ -118,16 +126,16 @@ impl SeedKeys {
             };
             Some((*seed, error))
         });
-        Renewal::Unchanged(BTreeMap::from_iter(reasons))
+        RenewalOutcome::Unchanged(BTreeMap::from_iter(reasons))
     }
 }
 
 /// Presents an invitation to its inviter, which may be at any of the `seeds`.
 pub(crate) async fn redeem_at_any(
     store: &Arc<KeyStore>,
-    invited: &Invited,
+    invited: &InvitationCredentials,
     seeds: &[SocketAddr],
-) -> Result<Holding, Unadmitted> {
+) -> Result<HolderStatus, RedeemError> {
     let attempt = async |seed| (seed, store.redeem(seed, invited).await);
     // Only the inviter's response matters, so do not wait for unresponsive seeds.
     let mut attempts = FuturesUnordered::from_iter(seeds.iter().copied().map(attempt));
@@ -136,21 +144,21 @@ pub(crate) async fn redeem_at_any(
         match outcome {
             Ok(holding) => return Ok(holding),
             Err(ExchangeError::Refused(refusal)) => {
-                return Err(Unadmitted::Refused(refused(refusal)));
+                return Err(RedeemError::Refused(rejection_error(refusal)));
             }
             Err(ExchangeError::OtherHost) => {}
             Err(error) => unanswered = Some(format!("{seed}: {error}")),
         }
     }
     let inviter = invited.inviter.short();
-    Err(Unadmitted::Unanswered(match unanswered {
-        Some(error) => failure(
+    Err(RedeemError::Unanswered(match unanswered {
+        Some(error) => seed_error(
             SeedErrorKind::UNREACHABLE,
             format!(
                 "only the inviter, with the fingerprint {inviter}, accepts the invitation, and it was not reached ({error})"
             ),
         ),
-        None => failure(
+        None => seed_error(
             SeedErrorKind::Uninvited,
             format!(
                 "no host in the join line has the key of the inviter, {inviter}: it was reinstalled, or has moved"
@@ -160,11 +168,11 @@ pub(crate) async fn redeem_at_any(
 }
 
 /// Converts a seed's rejection of this host into a [`SeedError`].
-pub(crate) fn refused(refusal: Refusal) -> SeedError {
+pub(crate) fn rejection_error(refusal: Rejection) -> SeedError {
     let kind = match refusal {
-        Refusal::OtherCluster => SeedErrorKind::OtherSettings,
-        Refusal::NameTaken(_) => SeedErrorKind::NameTaken,
+        Rejection::OtherCluster => SeedErrorKind::OtherSettings,
+        Rejection::NameTaken(_) => SeedErrorKind::NameTaken,
         _ => SeedErrorKind::Uninvited,
     };
-    failure(kind, refusal)
+    seed_error(kind, refusal)
 }

@@ -12,17 +12,17 @@ use memberlist::Handle;
 use sys::files::state_file::StateDirectory;
 
 use crate::{
-    exchange::{ExchangeError, ExpectedHost, Extent, Outcome},
+    exchange::{ExchangeError, ExchangeOutcome, ExpectedHost, SyncScope},
     join::{
-        key_probe::{self, Receiver},
-        seed_key_exchange::{Unadmitted, failure, redeem_at_any, refused},
+        key_probe::{self, ProbeTarget},
+        seed_key_exchange::{RedeemError, redeem_at_any, rejection_error, seed_error},
     },
     store::{
         Candidacy, KeyStore,
-        startup::{HostSettings, Start, StoredCluster},
+        startup::{HostSettings, StartupState, StoredCluster},
     },
     token::JoinToken,
-    trust::Refusal,
+    trust::Rejection,
 };
 
 /// A host that tests a join line.
@@ -51,7 +51,7 @@ impl Candidate {
         host: HostSettings<'_>,
         gossip: Handle,
     ) -> io::Result<Self> {
-        let start = Start::load(directory, token, host)?;
+        let start = StartupState::load(directory, token, host)?;
         let cluster = start.cluster;
         let mut store = KeyStore::new(StateDirectory::default(), token, start)?;
         let address = SocketAddr::new(host.ip, gossip.local_addr().port());
@@ -70,13 +70,13 @@ impl Candidate {
     ///
     /// # Errors
     /// The most informative error and the seed that it concerns; `None` if there are no seeds.
-    pub async fn apply(
+    pub async fn request_admission(
         &self,
         seeds: &[SocketAddr],
     ) -> Result<Admission, Option<(SocketAddr, SeedError)>> {
         let mut error = None;
         if !self.store.lacks_keys() {
-            match self.show_keys_to_any(seeds).await {
+            match self.authenticate_to_any(seeds).await {
                 Ok(admission) => return Ok(admission),
                 Err(found) => error = found,
             }
@@ -89,17 +89,17 @@ impl Candidate {
                 cannot_connect: holding.cannot_connect,
             }),
             // The inviter is the first seed in an invitation.
-            Err(Unadmitted::Refused(error) | Unadmitted::Unanswered(error)) => {
+            Err(RedeemError::Refused(error) | RedeemError::Unanswered(error)) => {
                 Err(seeds.first().map(|seed| (*seed, error)))
             }
         }
     }
 
-    async fn show_keys_to_any(
+    async fn authenticate_to_any(
         &self,
         seeds: &[SocketAddr],
     ) -> Result<Admission, Option<(SocketAddr, SeedError)>> {
-        let attempt = async |seed| (seed, self.show_keys(seed).await);
+        let attempt = async |seed| (seed, self.authenticate_to(seed).await);
         let mut attempts = FuturesUnordered::from_iter(seeds.iter().copied().map(attempt));
         let mut found = None;
         while let Some((seed, outcome)) = attempts.next().await {
@@ -115,35 +115,36 @@ impl Candidate {
         Err(found)
     }
 
-    async fn show_keys(&self, seed: SocketAddr) -> Result<Admission, SeedError> {
+    async fn authenticate_to(&self, seed: SocketAddr) -> Result<Admission, SeedError> {
         match self
             .store
-            .exchange(seed, ExpectedHost::Any, Extent::News)
+            .exchange(seed, ExpectedHost::Any, SyncScope::Updates)
             .await
         {
-            Ok(Outcome::Shared(holding)) => Ok(Admission {
+            Ok(ExchangeOutcome::Shared(holding)) => Ok(Admission {
                 cannot_connect: holding.cannot_connect,
             }),
-            Err(ExchangeError::Untrusted(Refusal::Expelled(_))) => {
-                Err(failure(SeedErrorKind::Expelled, "that host was expelled"))
-            }
+            Err(ExchangeError::Untrusted(Rejection::Expelled(_))) => Err(seed_error(
+                SeedErrorKind::Expelled,
+                "that host was expelled",
+            )),
             Err(ExchangeError::Refused(refusal) | ExchangeError::Untrusted(refusal)) => {
-                Err(refused(refusal))
+                Err(rejection_error(refusal))
             }
             Err(ExchangeError::Failed(error)) if is_unreachable(&error) => {
-                Err(failure(SeedErrorKind::UNREACHABLE, error))
+                Err(seed_error(SeedErrorKind::UNREACHABLE, error))
             }
             // Fall back to a ping: a host with operator-managed keys does not authorise peers, and
             // a host without a host key closes the connection.
-            Ok(Outcome::OwnKeys(_)) | Err(_) => self.ping(seed).await,
+            Ok(ExchangeOutcome::OwnKeys(_)) | Err(_) => self.ping(seed).await,
         }
     }
 
     async fn ping(&self, address: SocketAddr) -> Result<Admission, SeedError> {
         let document = self.store.document();
         let key = document.verifies_outgoing().then(|| document.primary());
-        let (cluster, label) = &self.store.own().cluster;
-        let receiver = Receiver {
+        let (cluster, label) = &self.store.identity().cluster;
+        let receiver = ProbeTarget {
             address,
             name: "",
             cluster,
@@ -156,7 +157,7 @@ impl Candidate {
             "the host at {address} does not use the key in the join line, or its \
              SIDECAR_GOSSIP_LABEL or SIDECAR_GOSSIP_ALLOW rejects this host"
         );
-        Err(failure(SeedErrorKind::Uninvited, reason))
+        Err(seed_error(SeedErrorKind::Uninvited, reason))
     }
 }
 

@@ -9,7 +9,7 @@ const KEY_1: &str = "AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=";
 const KEY_2: &str = "AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI=";
 const KEY_3: &str = "AwMDAwMDAwMDAwMDAwMDAw==";
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn key(text: &str) -> Key {
     parse_key(text).unwrap()
@@ -95,7 +95,7 @@ async fn until_keys_are(gossip: &Handle, expected: &[&str]) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let reached = tokio::time::timeout(PATIENCE, reached).await;
+    let reached = tokio::time::timeout(TIMEOUT, reached).await;
     reached.expect("the file is read in time");
 }
 
@@ -132,16 +132,16 @@ async fn missing_or_invalid_file_leaves_the_keys_unchanged() {
     let gossip = member(&GossipKeys::File(path.clone())).await;
     for wrong in ["", "# empty", "rubbish!", "AQEB"] {
         std::fs::write(&path, wrong).unwrap();
-        let error = take(&path, &gossip, secret_file::read(&path).await).unwrap_err();
+        let error = apply_file(&path, &gossip, secret_file::read(&path).await).unwrap_err();
         assert!(error.cause.contains("the previous gossip keys stay in use"));
         assert_eq!(*gossip.keys(), [key(KEY_1)]);
     }
     std::fs::remove_file(&path).unwrap();
     let missing = secret_file::read(&path).await;
-    assert!(take(&path, &gossip, missing).is_err());
+    assert!(apply_file(&path, &gossip, missing).is_err());
     assert_eq!(*gossip.keys(), [key(KEY_1)]);
     std::fs::write(&path, KEY_2).unwrap();
-    take(&path, &gossip, secret_file::read(&path).await).unwrap();
+    apply_file(&path, &gossip, secret_file::read(&path).await).unwrap();
     assert_eq!(*gossip.keys(), [key(KEY_2)]);
 }
 

@@ -5,10 +5,10 @@ use std::{fs, net::Ipv4Addr, path::PathBuf, time::Duration};
 use bytes::Bytes;
 use catalog::Fingerprint;
 use cluster_state::{
-    join::{KeyRenewal as _, Renewal},
-    peer_query::{QueryResponder, Topic},
+    join::{KeyRenewal as _, RenewalOutcome},
+    peer_query::{QueryResponder, QueryTopic},
 };
-use memberlist::{AppConnection, Entrances, Handle, Keyring, SharedPort};
+use memberlist::{AppChannels, AppConnection, Handle, Keyring, SharedPort};
 use net::host_key::fingerprint_of;
 use sys::files::state_file::StateDirectory;
 use tempfile::TempDir;
@@ -16,16 +16,16 @@ use tokio::sync::mpsc;
 
 use super::{KeyChange::*, *};
 use crate::{
-    commands::{self, CommandError, InvitationOrder},
+    commands::{self, CommandError, InvitationRequest},
     exchange::{ExpectedHost, KeyServer, compat},
     join::seed_key_exchange::SeedKeys,
     key_document::tests::token,
-    store::{Exclusion, startup::open_host, tests::settings},
-    token::{Invited, JoinToken, Secret},
-    trust::Refusal,
+    store::{NotMemberError, startup::load_identity, tests::settings},
+    token::{InvitationCredentials, JoinToken, Secret},
+    trust::Rejection,
 };
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Gossip and keys of one agent.
 struct Agent {
@@ -45,7 +45,7 @@ impl memberlist::Delegate for Responder {
     }
 
     fn secret_reply(&self, theirs: &Bytes) -> Option<Bytes> {
-        self.0.answer(Topic::Keys, theirs)
+        self.0.respond(QueryTopic::Keys, theirs)
     }
 }
 
@@ -67,7 +67,7 @@ async fn member(
     let ((tls_tx, _), (connections_tx, connections_rx)) = (mpsc::channel(1), mpsc::channel(64));
     let shared = SharedPort {
         inherited: None,
-        entrances: Some(Entrances {
+        entrances: Some(AppChannels {
             tls_tx,
             connections_tx,
         }),
@@ -99,7 +99,7 @@ impl Agent {
         let directory = tempfile::tempdir().unwrap();
         let path = StateDirectory::open(directory.path(), true);
         let store = Arc::new(KeyStore::open(path, token, settings(name)).unwrap().0);
-        let host_key = has_host_key.then_some(store.own().fingerprint);
+        let host_key = has_host_key.then_some(store.identity().fingerprint);
         let (gossip, responder, connections_rx) =
             member(name, store.document().keyring(), host_key).await;
         store.attach(gossip.clone());
@@ -113,10 +113,10 @@ impl Agent {
         }
     }
 
-    async fn exchange_with(&self, other: &Self) -> Result<Outcome, ExchangeError> {
+    async fn exchange_with(&self, other: &Self) -> Result<ExchangeOutcome, ExchangeError> {
         let address = other.gossip.local_addr();
         self.store
-            .exchange(address, ExpectedHost::Any, Extent::News)
+            .exchange(address, ExpectedHost::Any, SyncScope::Updates)
             .await
     }
 
@@ -135,7 +135,7 @@ impl Agent {
     async fn until_members_are(&self, count: usize) {
         let mut changed = self.gossip.members_changed();
         let reached = changed.wait_for(|members| members.len() == count);
-        let reached = tokio::time::timeout(PATIENCE, reached).await;
+        let reached = tokio::time::timeout(TIMEOUT, reached).await;
         reached.expect("no timeout").expect("gossip is running");
     }
 
@@ -147,7 +147,7 @@ impl Agent {
     }
 }
 
-async fn three() -> [Agent; 3] {
+async fn three_agents() -> [Agent; 3] {
     let a = Agent::start("a", &[]).await;
     let b = Agent::start("b", &[&a]).await;
     let c = Agent::start("c", &[&a, &b]).await;
@@ -159,7 +159,7 @@ async fn three() -> [Agent; 3] {
 
 #[tokio::test]
 async fn simultaneous_rotations_agree_and_list_no_host() {
-    let [a, b, c] = three().await;
+    let [a, b, c] = three_agents().await;
     for _ in 0..10 {
         let before = a.store.document();
         tokio::join!(a.expect(Rotate, true, &[]), b.expect(Rotate, true, &[]),);
@@ -172,7 +172,7 @@ async fn simultaneous_rotations_agree_and_list_no_host() {
 
 #[tokio::test]
 async fn rotation_goes_on_without_a_member_that_has_just_failed() {
-    let [a, b, c] = three().await;
+    let [a, b, c] = three_agents().await;
     let before = a.store.document();
     c.gossip.shutdown().await;
     assert!(a.gossip.member("c").is_some());
@@ -182,8 +182,8 @@ async fn rotation_goes_on_without_a_member_that_has_just_failed() {
 
 #[tokio::test]
 async fn departed_members_block_finish_on_every_host() {
-    let [a, b, c] = three().await;
-    c.gossip.leave(PATIENCE).await;
+    let [a, b, c] = three_agents().await;
+    c.gossip.leave(TIMEOUT).await;
     c.gossip.shutdown().await;
     a.until_members_are(2).await;
     b.until_members_are(2).await;
@@ -205,7 +205,7 @@ async fn departed_members_block_finish_on_every_host() {
 
 #[tokio::test]
 async fn agent_that_cannot_save_is_listed_until_it_can() {
-    let [a, b, _c] = three().await;
+    let [a, b, _c] = three_agents().await;
     let broken = a.break_disk();
     let here = [("a", KeyProblem::NotStoredHere)];
     a.expect(Rotate, false, &here).await;
@@ -240,18 +240,18 @@ async fn hosts_with_own_keys_block_each_step() {
 }
 
 async fn start_with_own_keys(a: &Agent, has_host_key: bool) -> Handle {
-    let (host, _) = open_host(&StateDirectory::default(), settings("own")).unwrap();
+    let (host, _) = load_identity(&StateDirectory::default(), settings("own")).unwrap();
     let host_key = has_host_key.then_some(host.fingerprint);
     let (own, responder, connections_rx) =
         member("own", Keyring::new(token(1).key), host_key).await;
-    compat::serve_own_keys(&responder.0, own.clone());
+    compat::serve_manual_keys(&responder.0, own.clone());
     tokio::spawn(KeyServer::OwnKeys(host, own.clone()).serve(connections_rx));
     join(&own, &[a]).await;
     own
 }
 
 async fn host_with_own_keys_blocks_each_step(has_host_key: bool) {
-    use OwnKeysProblem::{EncryptsWithOld, IsPrivate, LacksNext, SendsPlainText};
+    use ManualKeysProblem::{EncryptsWithOld, IsPrivate, LacksNext, SendsPlainText};
     let a = Agent::start("a", &[]).await;
     let own = start_with_own_keys(&a, has_host_key).await;
     a.until_members_are(2).await;
@@ -294,9 +294,9 @@ fn names(names: &[&str]) -> BTreeSet<String> {
 
 #[tokio::test]
 async fn expulsion_changes_the_key_without_the_host_and_tells_it() {
-    let [a, b, c] = three().await;
+    let [a, b, c] = three_agents().await;
     let report = commands::expel(&a.store, "c").await.unwrap();
-    assert_eq!(report.fingerprints, [c.store.own().fingerprint].into());
+    assert_eq!(report.fingerprints, [c.store.identity().fingerprint].into());
     assert!(report.change.is_done && report.change.problems.is_empty());
     assert_eq!(
         (report.change.confirmed, report.away),
@@ -309,13 +309,13 @@ async fn expulsion_changes_the_key_without_the_host_and_tells_it() {
     b.until_members_are(2).await;
     let refused = c.exchange_with(&b).await;
     assert!(
-        matches!(refused, Err(ExchangeError::Refused(Refusal::Expelled(_)))),
+        matches!(refused, Err(ExchangeError::Refused(Rejection::Expelled(_)))),
         "{refused:?}"
     );
-    assert_eq!(c.store.document(), KeyDocument::of(&token(1)));
+    assert_eq!(c.store.document(), KeyDocument::from_token(&token(1)));
     assert_eq!(
         commands::expel(&c.store, "a").await,
-        Err(Exclusion::Expelled.into())
+        Err(NotMemberError::Expelled.into())
     );
     // The expelled host does not count as offline, and repeating the command changes nothing.
     assert!(commands::expel(&b.store, "c").await.unwrap().change.is_done);
@@ -326,7 +326,7 @@ async fn expulsion_changes_the_key_without_the_host_and_tells_it() {
 
 #[tokio::test]
 async fn simultaneous_expulsions_end_with_a_key_that_neither_host_has() {
-    let [a, b, c] = three().await;
+    let [a, b, c] = three_agents().await;
     let d = Agent::start("d", &[&a, &b, &c]).await;
     a.until_members_are(4).await;
     b.until_members_are(4).await;
@@ -381,7 +381,7 @@ async fn keys_travel_in_gossip_only_while_a_member_has_no_host_key() {
     let older = Agent::with("older", &token(1), false).await;
     let ask = async || compat::exchange_at(&older.store, a.gossip.local_addr()).await;
     assert!(ask().await.is_err());
-    assert_eq!(older.store.document(), KeyDocument::of(&token(1)));
+    assert_eq!(older.store.document(), KeyDocument::from_token(&token(1)));
     join(&older.gossip, &[&a]).await;
     a.until_members_are(2).await;
     ask().await.unwrap();
@@ -391,15 +391,15 @@ async fn keys_travel_in_gossip_only_while_a_member_has_no_host_key() {
 
 #[tokio::test]
 async fn invitation_brings_the_keys_once_and_only_from_its_inviter() {
-    let [a, b, _c] = three().await;
+    let [a, b, _c] = three_agents().await;
     let secret = Secret::new().unwrap();
-    let (id, uses, ttl) = (fingerprint_of(&secret.0), 1, PATIENCE * 10);
-    commands::invite(&a.store, InvitationOrder { id, uses, ttl })
+    let (id, uses, ttl) = (fingerprint_of(&secret.0), 1, TIMEOUT * 10);
+    commands::invite(&a.store, InvitationRequest { id, uses, ttl })
         .await
         .unwrap();
-    let inviter = a.store.own().fingerprint;
+    let inviter = a.store.identity().fingerprint;
     let line = JoinToken {
-        key: Invited { secret, inviter }.as_key(),
+        key: InvitationCredentials { secret, inviter }.as_key(),
         is_invitation: true,
         ..token(1)
     };
@@ -407,8 +407,8 @@ async fn invitation_brings_the_keys_once_and_only_from_its_inviter() {
         .renew(vec![at.gossip.local_addr()])
         .await
     {
-        Renewal::Unchanged(mut reasons) => reasons.pop_first().unwrap().1.reason,
-        Renewal::Renewed => "Renewed".to_owned(),
+        RenewalOutcome::Unchanged(mut reasons) => reasons.pop_first().unwrap().1.reason,
+        RenewalOutcome::Renewed => "Renewed".to_owned(),
     };
     let first = Agent::with("first", &line, true).await;
     assert!(
@@ -421,7 +421,10 @@ async fn invitation_brings_the_keys_once_and_only_from_its_inviter() {
     let directory = StateDirectory::open(first.directory.path(), true);
     let (restarted, _) = KeyStore::open(directory, &line, settings("first")).unwrap();
     assert_eq!(restarted.document(), a.store.document());
-    assert_eq!(restarted.own().fingerprint, first.store.own().fingerprint);
+    assert_eq!(
+        restarted.identity().fingerprint,
+        first.store.identity().fingerprint
+    );
 
     let second = Agent::with("second", &line, true).await;
     let refusal = redeem(&second, &a).await;

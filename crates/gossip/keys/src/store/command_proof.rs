@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 use crate::{random, store::state_files};
 
 /// Directory of proofs in the state directory.
-const PROOFS: &str = "key-changes";
+const PROOFS_DIR: &str = "key-changes";
 /// Number of random bytes in a proof.
 const PROOF_BYTES: usize = 16;
 /// Maximum length of a proof file's content.
@@ -36,7 +36,7 @@ impl Proof {
     /// `NotFound` if the agent does not accept proofs.
     pub fn create(directory: &Path, content: &[u8]) -> io::Result<Self> {
         let text = HEXLOWER.encode(&random::<PROOF_BYTES>()?);
-        let proofs = directory.join(PROOFS);
+        let proofs = directory.join(PROOFS_DIR);
         // If the state directory was repaired after the agent started, the proof directory is
         // missing. Create it with the agent as its owner, so that the agent can remove the proof.
         if let Ok(keys) = fs::metadata(directory.join(state_files::KEYS_FILE))
@@ -74,7 +74,7 @@ impl Drop for Proof {
 pub(crate) fn create_directory(state: &Path) -> bool {
     DirBuilder::new()
         .mode(0o700)
-        .create(state.join(PROOFS))
+        .create(state.join(PROOFS_DIR))
         .is_ok()
 }
 
@@ -82,7 +82,7 @@ pub(crate) fn create_directory(state: &Path) -> bool {
 /// Blocks.
 pub fn prepare(state: &Path) {
     create_directory(state);
-    let proofs = fs::read_dir(state.join(PROOFS));
+    let proofs = fs::read_dir(state.join(PROOFS_DIR));
     for proof in proofs.into_iter().flatten().flatten() {
         // The command that created the proof may have just removed it.
         let _ = fs::remove_file(proof.path());
@@ -95,18 +95,18 @@ pub fn prepare(state: &Path) {
 /// # Errors
 /// As [`Proof::create`].
 pub fn lock(state: &Path) -> io::Result<File> {
-    let proofs = File::open(state.join(PROOFS))?;
+    let proofs = File::open(state.join(PROOFS_DIR))?;
     proofs.lock()?;
     Ok(proofs)
 }
 
 /// Consumes the proof with this text, and returns its content; `None` if there is no such proof.
 /// Blocks.
-pub fn spend(state: &Path, text: &str) -> Option<Zeroizing<Vec<u8>>> {
+pub fn consume(state: &Path, text: &str) -> Option<Zeroizing<Vec<u8>>> {
     // The text becomes part of a path, so accept only a well-formed proof.
     let bytes = HEXLOWER.decode(text.as_bytes()).ok()?;
     (bytes.len() == PROOF_BYTES).then_some(())?;
-    let path = state.join(PROOFS).join(text);
+    let path = state.join(PROOFS_DIR).join(text);
     let file = File::open(&path).ok()?;
     // Of two requests with one proof, only one can remove it.
     fs::remove_file(path).ok()?;
@@ -130,24 +130,27 @@ mod tests {
         let missing = Proof::create(state, b"order").unwrap_err();
         assert_eq!(missing.kind(), io::ErrorKind::NotFound);
         prepare(state);
-        let mode = fs::metadata(state.join(PROOFS))
+        let mode = fs::metadata(state.join(PROOFS_DIR))
             .unwrap()
             .permissions()
             .mode();
         assert_eq!(mode & 0o777, 0o700);
 
         let proof = Proof::create(state, b"order").unwrap();
-        assert_eq!(*spend(state, &proof.text).unwrap(), b"order");
-        assert!(spend(state, &proof.text).is_none());
+        assert_eq!(*consume(state, &proof.text).unwrap(), b"order");
+        assert!(consume(state, &proof.text).is_none());
         let unused = Proof::create(state, b"order").unwrap().text.clone();
-        assert!(spend(state, &unused).is_none(), "expires with its command");
+        assert!(
+            consume(state, &unused).is_none(),
+            "expires with its command"
+        );
         for wrong in ["", "..", "../gossip-keys.json"] {
-            assert!(spend(state, wrong).is_none(), "{wrong}");
+            assert!(consume(state, wrong).is_none(), "{wrong}");
         }
         let killed = Proof::create(state, b"order").unwrap();
         prepare(state);
         assert!(
-            spend(state, &killed.text).is_none(),
+            consume(state, &killed.text).is_none(),
             "expires with its agent"
         );
     }

@@ -10,7 +10,7 @@ use std::{io, net::IpAddr};
 use catalog::TunnelKey;
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
-use sys::files::state_file::{Kind, StateDirectory, StateFile, is_copied};
+use sys::files::state_file::{RetentionPolicy, StateDirectory, StateFile, is_from_other_host};
 use tracing::info;
 use zeroize::Zeroizing;
 
@@ -22,43 +22,49 @@ const HOST_KEY: StateFile = StateFile {
     name: FILE,
     version: 1,
     bytes_max: 4 << 10,
-    kind: Kind::Secret,
-    loss: "the host has a new key pair",
+    kind: RetentionPolicy::Secret,
+    loss_effect: "the host has a new key pair",
 };
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct HostKeyFile {
     /// Name and address of the host that wrote the file.
     host: (String, IpAddr),
-    pair: Pair,
+    pair: StoredKeyPair,
     /// The key pair for a new join line that has not yielded gossip keys yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pending: Option<Pair>,
+    pending: Option<StoredKeyPair>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Pair {
+struct StoredKeyPair {
     /// Seed of the Ed25519 pair, in base64.
     seed: String,
     /// The join line for which the pair was generated.
     line: Option<Id>,
 }
 
-impl Pair {
+impl StoredKeyPair {
     fn new(line: Option<Id>) -> io::Result<Self> {
         let seed = BASE64.encode(&*Zeroizing::new(random::<32>()?));
         Ok(Self { seed, line })
     }
 
     fn seed(&self) -> io::Result<TunnelKey> {
-        let bytes = Zeroizing::new(BASE64.decode(self.seed.as_bytes()).map_err(|_| invalid())?);
-        Ok(TunnelKey(bytes[..].try_into().map_err(|_| invalid())?))
+        let bytes = Zeroizing::new(
+            BASE64
+                .decode(self.seed.as_bytes())
+                .map_err(|_| invalid_key_error())?,
+        );
+        Ok(TunnelKey(
+            bytes[..].try_into().map_err(|_| invalid_key_error())?,
+        ))
     }
 }
 
 /// The join lines of a host, by the fingerprints of their keys.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Lines {
+pub(crate) struct JoinLineIds {
     /// The join line with which the stored gossip keys were written.
     pub(crate) stored: Option<Id>,
     /// The configured join line, if the stored keys do not know it.
@@ -66,14 +72,14 @@ pub(crate) struct Lines {
 }
 
 /// Returns a generic error in place of the parser's message, which may quote the secret.
-fn invalid() -> io::Error {
+fn invalid_key_error() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "it is not a host key")
 }
 
 fn parse(content: &[u8]) -> io::Result<HostKeyFile> {
-    let file: HostKeyFile = serde_json::from_slice(content).map_err(|_| invalid())?;
+    let file: HostKeyFile = serde_json::from_slice(content).map_err(|_| invalid_key_error())?;
     file.pair.seed()?;
-    file.pending.as_ref().map(Pair::seed).transpose()?;
+    file.pending.as_ref().map(StoredKeyPair::seed).transpose()?;
     Ok(file)
 }
 
@@ -81,14 +87,14 @@ fn parse(content: &[u8]) -> io::Result<HostKeyFile> {
 ///
 /// # Errors
 /// If a pair has to be made, and the system has no random numbers.
-pub(crate) fn load_or_make(
+pub(crate) fn load_or_generate(
     directory: &StateDirectory,
     name: &str,
     ip: IpAddr,
-    lines: Lines,
+    lines: JoinLineIds,
 ) -> io::Result<TunnelKey> {
     let stored = directory.load(HOST_KEY, parse).filter(|file| {
-        let is_copy = is_copied(&file.host, name, ip);
+        let is_copy = is_from_other_host(&file.host, name, ip);
         if is_copy {
             let original = &file.host.0;
             info!(
@@ -103,12 +109,12 @@ pub(crate) fn load_or_make(
             Some(pending) if pending.line == lines.stored => (pending, None),
             pending => (file.pair, pending),
         },
-        None => (Pair::new(lines.new)?, None),
+        None => (StoredKeyPair::new(lines.new)?, None),
     };
     let pending = match pending {
         _ if lines.new.is_none() || lines.new == pair.line => None,
         Some(pending) if pending.line == lines.new => Some(pending),
-        _ => Some(Pair::new(lines.new)?),
+        _ => Some(StoredKeyPair::new(lines.new)?),
     };
     let file = HostKeyFile {
         host: (name.to_owned(), ip),
@@ -134,8 +140,8 @@ mod tests {
         let directory = StateDirectory::open(path.path(), true);
         let start = |name, last: u8, stored: Option<u8>, new: Option<u8>| {
             let [stored, new] = [stored, new].map(|line| line.map(|fill| Fingerprint([fill; 16])));
-            let lines = Lines { stored, new };
-            load_or_make(&directory, name, [10, 0, 0, last].into(), lines).unwrap()
+            let lines = JoinLineIds { stored, new };
+            load_or_generate(&directory, name, [10, 0, 0, last].into(), lines).unwrap()
         };
         let first = start("a", 1, None, Some(1));
         // The pair stays the same before and after the invitation is used, after a rename, and
@@ -159,7 +165,7 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::released::assert_state_survives(HOST_KEY, |directory| {
+        sys::release_fixtures::assert_state_survives(HOST_KEY, |directory| {
             HOST_KEY.encode(&directory.load(HOST_KEY, parse).unwrap())
         });
     }

@@ -5,7 +5,7 @@
 use std::{io, path::Path};
 
 use serde::{Deserialize, Serialize};
-use sys::files::state_file::{Kind, StateFile};
+use sys::files::state_file::{RetentionPolicy, StateFile};
 
 use crate::token::JoinToken;
 
@@ -15,8 +15,8 @@ const LINE: StateFile = StateFile {
     name: LINE_FILE,
     version: 1,
     bytes_max: 64 << 10,
-    kind: Kind::Secret,
-    loss: "the host is outside its cluster",
+    kind: RetentionPolicy::Secret,
+    loss_effect: "the host is outside its cluster",
 };
 
 #[derive(Serialize, Deserialize)]
@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_are_read_and_written() {
-        sys::released::assert_state_survives(LINE, |directory| {
+        sys::release_fixtures::assert_state_survives(LINE, |directory| {
             let directory = directory.path().unwrap();
             write(directory, &read(directory).unwrap().unwrap()).unwrap();
             fs::read(directory.join(LINE_FILE)).unwrap()

@@ -25,44 +25,44 @@ use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
 
 use self::{
-    startup::{HostSettings, Start, StoredCluster},
+    startup::{HostSettings, StartupState, StoredCluster},
     state_files::{KEYS, KEYS_FILE, REPLACED},
 };
 use crate::{
     key_document::{KeyDocument, Protection, StoredKeys},
     now,
-    peer_connection::OwnHost,
+    peer_connection::HostIdentity,
     random_key,
-    roster::{Act, Roster},
-    token::{Invited, JoinToken},
+    roster::{HostAction, Roster},
+    token::{InvitationCredentials, JoinToken},
     trust::Trust,
 };
 
 /// Maximum number of followers recorded per key. Further ones count as offline.
-const SUPPLIED_MAX: usize = 1024;
+const SYNCED_FOLLOWERS_MAX: usize = 1024;
 
 /// The keys of this agent.
 #[derive(Debug)]
 pub struct KeyStore {
     directory: StateDirectory,
     token: JoinToken,
-    own: OwnHost,
+    own: HostIdentity,
     trust_tx: watch::Sender<Arc<Trust>>,
     /// Locked during a change of the trust.
     changing: Mutex<()>,
     /// Locked while the files are written.
-    saved: Mutex<Saved>,
+    saved: Mutex<SavedState>,
     /// Names of the members whose last exchange has failed.
     missed: Mutex<BTreeSet<String>>,
     /// Notified when a member is added to `missed`.
     pub(crate) missed_exchange: Notify,
     /// Names of the followers that have fetched the keys, and the key that was in use.
-    supplied: Mutex<(BTreeSet<String>, Option<Key>)>,
+    synced_followers: Mutex<(BTreeSet<String>, Option<Key>)>,
     /// A key that no other host has. Gossip uses it once this host is expelled.
-    lone_key: Key,
+    isolation_key: Key,
     /// Whether this host is asking another cluster for admission. Two hosts that admitted each
     /// other at once would both be left without keys.
-    pub(crate) is_moving: AtomicBool,
+    pub(crate) is_switching_cluster: AtomicBool,
     /// Present if this store only tests a line, see [`crate::join::trial_join`].
     pub(crate) candidacy: Option<Candidacy>,
     /// Set once gossip has started.
@@ -73,7 +73,7 @@ pub struct KeyStore {
 
 /// The state last written to disk.
 #[derive(Debug)]
-struct Saved {
+struct SavedState {
     document: Option<KeyDocument>,
     roster: Option<Roster>,
     /// Whether the files still belong to the previous cluster. They are kept until the new join
@@ -92,7 +92,7 @@ pub(crate) struct Candidacy {
 
 /// Reason why this host does not have the keys of its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Exclusion {
+pub enum NotMemberError {
     /// The host's invitation has not been accepted yet.
     #[error(
         "this host is not a cluster member, because its invitation has not been accepted: run the command on a member"
@@ -116,7 +116,7 @@ impl KeyStore {
         token: &JoinToken,
         host: HostSettings<'_>,
     ) -> io::Result<(Self, TunnelKey)> {
-        let start = Start::load(&directory, token, host)?;
+        let start = StartupState::load(&directory, token, host)?;
         if start.cluster == StoredCluster::Other {
             info!(
                 "the join line is new to this host: once its cluster has admitted the host, the previous gossip keys are in \
@@ -133,7 +133,7 @@ impl KeyStore {
     pub(crate) fn new(
         directory: StateDirectory,
         token: &JoinToken,
-        start: Start,
+        start: StartupState,
     ) -> io::Result<Self> {
         Ok(Self {
             directory,
@@ -141,16 +141,16 @@ impl KeyStore {
             own: start.own,
             trust_tx: watch::Sender::new(Arc::new(start.trust)),
             changing: Mutex::default(),
-            saved: Mutex::new(Saved {
+            saved: Mutex::new(SavedState {
                 document: None,
                 roster: start.stored_roster,
                 is_of_other_cluster: start.cluster == StoredCluster::Other,
             }),
             missed: Mutex::default(),
             missed_exchange: Notify::new(),
-            supplied: Mutex::default(),
-            lone_key: random_key()?,
-            is_moving: AtomicBool::new(false),
+            synced_followers: Mutex::default(),
+            isolation_key: random_key()?,
+            is_switching_cluster: AtomicBool::new(false),
             candidacy: None,
             gossip: OnceLock::new(),
             attachment_rx: OnceLock::new(),
@@ -182,7 +182,7 @@ impl KeyStore {
     /// line.
     fn gossip_document_of(&self, trust: &Trust) -> KeyDocument {
         match trust.roster.expulsion_of(self.own.fingerprint) {
-            Some(_) => KeyDocument::new(self.lone_key.clone(), false),
+            Some(_) => KeyDocument::new(self.isolation_key.clone(), false),
             None => trust.document.clone(),
         }
     }
@@ -195,13 +195,13 @@ impl KeyStore {
     }
 
     /// This host's identity.
-    pub fn own(&self) -> &OwnHost {
+    pub fn identity(&self) -> &HostIdentity {
         &self.own
     }
 
     /// Returns a record of this host acting at the current time.
-    pub(crate) fn act(&self) -> Act {
-        Act {
+    pub(crate) fn action_now(&self) -> HostAction {
+        HostAction {
             at: now(),
             host: self.own.name.clone(),
             fingerprint: self.own.fingerprint,
@@ -214,8 +214,8 @@ impl KeyStore {
 
     /// Returns the invitation in the join token, unless this host has already redeemed it or its
     /// inviter was expelled.
-    pub(crate) fn invitation(&self) -> Option<Invited> {
-        let (roster, invited) = (&self.trust().roster, self.token.invited()?);
+    pub(crate) fn invitation(&self) -> Option<InvitationCredentials> {
+        let (roster, invited) = (&self.trust().roster, self.token.invitation_credentials()?);
         let known = roster.invitations.get(&fingerprint_of(&invited.secret.0));
         let mut admitted = known
             .into_iter()
@@ -234,18 +234,18 @@ impl KeyStore {
     ///
     /// # Errors
     /// If this host has not been admitted yet, or knows that it was expelled.
-    pub fn require_membership(&self) -> Result<(), Exclusion> {
+    pub fn require_membership(&self) -> Result<(), NotMemberError> {
         if self.lacks_keys() {
-            return Err(Exclusion::NotAdmitted);
+            return Err(NotMemberError::NotAdmitted);
         }
         match self.expulsion() {
-            Some(_) => Err(Exclusion::Expelled),
+            Some(_) => Err(NotMemberError::Expelled),
             None => Ok(()),
         }
     }
 
     /// Returns the command that has expelled this host, if it knows of one.
-    pub(crate) fn expulsion(&self) -> Option<Act> {
+    pub(crate) fn expulsion(&self) -> Option<HostAction> {
         let trust = self.trust();
         let expulsion = trust.roster.expulsion_of(self.own.fingerprint)?;
         Some(expulsion.made.clone())
@@ -253,8 +253,8 @@ impl KeyStore {
 
     /// Sets whether this host is asking another cluster for admission. While it is, it admits no
     /// candidate.
-    pub fn set_moving(&self, is_moving: bool) {
-        self.is_moving.store(is_moving, Ordering::SeqCst);
+    pub fn set_switching_cluster(&self, is_moving: bool) {
+        self.is_switching_cluster.store(is_moving, Ordering::SeqCst);
     }
 
     /// Whether the key in the join line admits no host any more.
@@ -265,18 +265,18 @@ impl KeyStore {
 
     /// Whether the join line's cluster has admitted this host, or the operator has run a command
     /// for that cluster on it.
-    fn is_settled(&self, trust: &Trust) -> bool {
+    fn has_joined_new_cluster(&self, trust: &Trust) -> bool {
         let has_peers = self
             .gossip()
             .is_some_and(|gossip| gossip.members().len() > 1);
         has_peers
-            || trust.document != KeyDocument::of(&self.token)
-            || !trust.roster.has_same_decisions(&Roster::default())
+            || trust.document != KeyDocument::from_token(&self.token)
+            || !trust.roster.eq_ignoring_hosts(&Roster::default())
     }
 
     /// Returns the other members, without expelled ones that gossip is about to remove.
     pub(crate) fn peers(&self) -> Vec<Member> {
-        let expelled = self.trust().roster.expelled();
+        let expelled = self.trust().roster.expelled_fingerprints();
         let mut members = self.gossip().map(Handle::members).unwrap_or_default();
         members.retain(|member| {
             let fingerprint = member_meta::host_key(&member.meta);
@@ -304,11 +304,15 @@ impl KeyStore {
     }
 
     /// Returns the names of the members that have failed or left within the last days, and may return.
-    pub(crate) async fn absent(&self) -> BTreeSet<String> {
+    pub(crate) async fn absent_members(&self) -> BTreeSet<String> {
         let Some(gossip) = self.gossip() else {
             return BTreeSet::new();
         };
-        let names = gossip.lost().await.into_iter().map(|lost| lost.name);
+        let names = gossip
+            .lost_members()
+            .await
+            .into_iter()
+            .map(|lost| lost.name);
         let trust = self.trust();
         names
             .filter(|name| !trust.roster.is_expelled_name(name))
@@ -317,8 +321,8 @@ impl KeyStore {
 
     /// Returns the names of the followers that have fetched the current key from this host. They
     /// may seem offline, but no longer need an old key.
-    pub(crate) fn supplied(&self) -> BTreeSet<String> {
-        let (names, key) = &*lock(&self.supplied);
+    pub(crate) fn synced_followers(&self) -> BTreeSet<String> {
+        let (names, key) = &*lock(&self.synced_followers);
         match key.as_ref() == Some(self.document().primary()) {
             true => names.clone(),
             false => BTreeSet::new(),
@@ -326,18 +330,18 @@ impl KeyStore {
     }
 
     /// Records that a follower has fetched these keys.
-    pub(crate) fn note_supplied(&self, name: String, document: &KeyDocument) {
-        let (names, key) = &mut *lock(&self.supplied);
+    pub(crate) fn record_synced_follower(&self, name: String, document: &KeyDocument) {
+        let (names, key) = &mut *lock(&self.synced_followers);
         if key.replace(document.primary().clone()).as_ref() != Some(document.primary()) {
             names.clear();
         }
-        if names.len() < SUPPLIED_MAX {
+        if names.len() < SYNCED_FOLLOWERS_MAX {
             names.insert(name);
         }
     }
 
     /// Records the result of an exchange with a member.
-    pub(crate) fn note_exchange(&self, name: &str, has_succeeded: bool) {
+    pub(crate) fn record_exchange(&self, name: &str, has_succeeded: bool) {
         let mut missed = lock(&self.missed);
         if has_succeeded {
             missed.remove(name);
@@ -360,7 +364,7 @@ impl KeyStore {
     /// waits for a running save and retries a failed one.
     pub(crate) fn survives_restart(&self) -> bool {
         let document = self.document();
-        let is_saved = self.save(Roster::has_same_decisions);
+        let is_saved = self.save(Roster::eq_ignoring_hosts);
         // Without the file, the agent starts with the key of its token alone.
         is_saved || (self.token.key == *document.primary() && !document.has_next())
     }
@@ -390,7 +394,7 @@ impl KeyStore {
         // Read while holding the `saved` lock, so that a slow save cannot overwrite newer content.
         let trust = self.trust();
         if saved.is_of_other_cluster {
-            if !self.is_settled(&trust) {
+            if !self.has_joined_new_cluster(&trust) {
                 return false;
             }
             saved.is_of_other_cluster = false;
@@ -427,7 +431,7 @@ impl KeyStore {
             self.apply(&before, &after);
             self.trust_tx.send_replace(Arc::new(after));
             drop(changing);
-            self.save(Roster::has_same_decisions);
+            self.save(Roster::eq_ignoring_hosts);
         }
         result
     }
@@ -478,7 +482,7 @@ impl KeyStore {
     }
 
     fn ban_expelled(&self, gossip: &Handle, roster: &Roster) {
-        let mut expelled = roster.expelled();
+        let mut expelled = roster.expelled_fingerprints();
         expelled.remove(&self.own.fingerprint);
         let marks = expelled.into_iter().map(member_meta::host_key_field);
         // If gossip is too busy to take the ban, it still declares the host dead once its key is
@@ -494,7 +498,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::{
         key_document::tests::token,
-        store::state_files::{begin, read},
+        store::state_files::{read, store_new_cluster},
     };
 
     const FILE: &str = KEYS_FILE;
@@ -538,9 +542,9 @@ pub(crate) mod tests {
         let store = open(2);
         assert_eq!(*store.document().primary(), token(2).key);
         assert_eq!(text(FILE), before, "until that cluster takes the host in");
-        store.update(|trust| trust.document = trust.document.protected(Protection::Private));
+        store.update(|trust| trust.document = trust.document.with_protection(Protection::Private));
         assert_eq!(text("gossip-keys.json.replaced"), before);
-        begin(directory.path(), KeyDocument::of(&token(3))).unwrap();
+        store_new_cluster(directory.path(), KeyDocument::from_token(&token(3))).unwrap();
         assert_ne!(text("gossip-keys.json.replaced"), before);
     }
 
@@ -548,10 +552,10 @@ pub(crate) mod tests {
     fn expelled_host_gives_up_its_keys_for_good() {
         let directory = tempfile::tempdir().unwrap();
         let store = open(directory.path(), 1);
-        let (own, command) = (store.own().fingerprint, store.act());
-        store.update(|trust| trust.note_own_expulsion(own, "h1", command));
+        let (own, command) = (store.identity().fingerprint, store.action_now());
+        store.update(|trust| trust.record_own_expulsion(own, "h1", command));
         for store in [store, open(directory.path(), 1)] {
-            assert_eq!(store.require_membership(), Err(Exclusion::Expelled));
+            assert_eq!(store.require_membership(), Err(NotMemberError::Expelled));
             assert_ne!(*store.gossip_document().primary(), token(1).key);
         }
         let state = StateDirectory::open(directory.path(), true);

@@ -13,10 +13,10 @@ use sys::files::state_file::StateDirectory;
 use crate::{
     key_document::KeyDocument,
     now,
-    peer_connection::OwnHost,
+    peer_connection::HostIdentity,
     roster::Roster,
     store::{
-        host_key_file::{self, Lines},
+        host_key_file::{self, JoinLineIds},
         state_files,
     },
     token::JoinToken,
@@ -40,21 +40,21 @@ pub struct HostSettings<'a> {
 ///
 /// # Errors
 /// If the system has no random numbers.
-pub fn open_host(
+pub fn load_identity(
     directory: &StateDirectory,
     host: HostSettings<'_>,
-) -> io::Result<(OwnHost, TunnelKey)> {
-    open_host_for(directory, host, Lines::default())
+) -> io::Result<(HostIdentity, TunnelKey)> {
+    load_identity_for(directory, host, JoinLineIds::default())
 }
 
-fn open_host_for(
+fn load_identity_for(
     directory: &StateDirectory,
     host: HostSettings<'_>,
-    lines: Lines,
-) -> io::Result<(OwnHost, TunnelKey)> {
-    let seed = host_key_file::load_or_make(directory, host.name, host.ip, lines)?;
+    lines: JoinLineIds,
+) -> io::Result<(HostIdentity, TunnelKey)> {
+    let seed = host_key_file::load_or_generate(directory, host.name, host.ip, lines)?;
     Ok((
-        OwnHost::new(host.name, &seed, host.cluster, host.label)?,
+        HostIdentity::new(host.name, &seed, host.cluster, host.label)?,
         seed,
     ))
 }
@@ -72,8 +72,8 @@ pub enum StoredCluster {
 
 /// The state of a host that starts with a join line.
 #[derive(Debug)]
-pub(crate) struct Start {
-    pub(crate) own: OwnHost,
+pub(crate) struct StartupState {
+    pub(crate) own: HostIdentity,
     /// Seed of the host's pair.
     pub(crate) seed: TunnelKey,
     pub(crate) trust: Trust,
@@ -82,7 +82,7 @@ pub(crate) struct Start {
     pub(crate) stored_roster: Option<Roster>,
 }
 
-impl Start {
+impl StartupState {
     /// Reads the state directory. Writes only the key pair for a new join line, and keeps the
     /// current pair. Blocks.
     pub(crate) fn load(
@@ -96,22 +96,23 @@ impl Start {
         );
         let is_known = stored
             .as_ref()
-            .and_then(|keys| keys.resumed(token))
+            .and_then(|keys| keys.document_for_token(token))
             .is_some();
         let id = |key: &Key| fingerprint_of(key.secret_bytes());
-        let lines = Lines {
+        let lines = JoinLineIds {
             stored: stored.as_ref().and_then(|keys| keys.token.as_ref()).map(id),
             new: (!is_known).then(|| id(&token.key)),
         };
-        let (own, seed) = open_host_for(directory, host, lines)?;
+        let (own, seed) = load_identity_for(directory, host, lines)?;
         // Provisioning scripts may invite an existing member again, and that invitation may expire
         // before the member restarts. Such a member keeps its stored keys.
-        let is_invited_again =
-            (token.invited().zip(roster.as_ref())).is_some_and(|(invited, roster)| {
+        let is_invited_again = (token.invitation_credentials().zip(roster.as_ref())).is_some_and(
+            |(invited, roster)| {
                 roster.hosts.contains_key(&invited.inviter) && !roster.is_expelled_name(host.name)
-            });
+            },
+        );
         let mut trust = Trust {
-            document: KeyDocument::of(token),
+            document: KeyDocument::from_token(token),
             roster: Roster::default(),
         };
         let cluster = match stored {

@@ -6,8 +6,8 @@ use std::{fs, io, path::Path};
 use memberlist::Key;
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::state_file::{Kind, StateDirectory, StateFile},
-    text::at_most,
+    files::state_file::{RetentionPolicy, StateDirectory, StateFile},
+    text::format_list_up_to,
 };
 
 use crate::{
@@ -22,16 +22,16 @@ pub(crate) const KEYS: StateFile = StateFile {
     version: key_document::VERSION,
     // Sixteen valid keys and as many retired ones.
     bytes_max: 64 << 10,
-    kind: Kind::Secret,
-    loss: "the agent uses the key in its join line",
+    kind: RetentionPolicy::Secret,
+    loss_effect: "the agent uses the key in its join line",
 };
 /// The roster has its own file, so that a downgraded agent leaves it alone.
 const ROSTER: StateFile = StateFile {
     name: "roster.json",
     version: 1,
     bytes_max: 32 << 20,
-    kind: Kind::Secret,
-    loss: "the agent learns of invitations and expulsions only from other hosts",
+    kind: RetentionPolicy::Secret,
+    loss_effect: "the agent learns of invitations and expulsions only from other hosts",
 };
 /// Suffix of the backup that is made when another cluster's keys replace the key file.
 pub(crate) const REPLACED: &str = "replaced";
@@ -53,7 +53,7 @@ pub fn read(directory: &Path) -> io::Result<Option<StoredKeys>> {
 ///
 /// # Errors
 /// If the files cannot be written.
-pub fn begin(directory: &Path, document: KeyDocument) -> io::Result<()> {
+pub fn store_new_cluster(directory: &Path, document: KeyDocument) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     let token = None;
     let content = StoredKeys { document, token }.encode();
@@ -69,7 +69,7 @@ pub fn begin(directory: &Path, document: KeyDocument) -> io::Result<()> {
 pub enum FirstKeyError {
     /// The stored keys belong to a cluster with the named hosts, and may be this host's only way to
     /// rejoin it.
-    #[error("its state directory has the keys of a cluster with {}", at_most(.0, 4))]
+    #[error("its state directory has the keys of a cluster with {}", format_list_up_to(.0, 4))]
     InUse(Vec<String>),
     /// A new key cannot be made or stored.
     #[error(transparent)]
@@ -97,7 +97,7 @@ pub fn first_key(directory: &StateDirectory, name: &str) -> Result<Key, FirstKey
     let path = directory
         .path()
         .ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
-    begin(path, KeyDocument::new(key.clone(), false))?;
+    store_new_cluster(path, KeyDocument::new(key.clone(), false))?;
     Ok(key)
 }
 
@@ -127,10 +127,10 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::released::assert_state_survives(KEYS, |directory| {
+        sys::release_fixtures::assert_state_survives(KEYS, |directory| {
             load_keys(directory).unwrap().encode().as_bytes().into()
         });
-        sys::released::assert_state_survives(ROSTER, |directory| {
+        sys::release_fixtures::assert_state_survives(ROSTER, |directory| {
             let roster = load_roster(directory).unwrap();
             ROSTER.encode(&RosterFile { roster })
         });

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use catalog::{GuestAccess, Scope, TunnelKey};
+use catalog::{GuestAccess, GuestScope, TunnelKey};
 
 use super::*;
 use crate::{
@@ -49,21 +49,23 @@ impl Host {
         }
     }
 
-    fn act(&self) -> Act {
-        Act {
+    fn act(&self) -> HostAction {
+        HostAction {
             at: NOW,
             host: self.fingerprint.short(),
             fingerprint: self.fingerprint,
         }
     }
 
-    fn meet(&mut self, server: &mut Self) -> Result<(), Refusal> {
+    fn meet(&mut self, server: &mut Self) -> Result<(), Rejection> {
         let (near, far) = (self.peer(), server.peer());
-        server.trust.greet(&near, NOW)?;
-        self.trust.greet(&far, NOW)?;
-        server.trust.learn(&near, self.trust.clone(), NOW)?;
-        server.trust.judge(&near)?;
-        self.trust.learn(&far, server.trust.clone(), NOW)
+        server.trust.enrol_if_trusted(&near, NOW)?;
+        self.trust.enrol_if_trusted(&far, NOW)?;
+        server
+            .trust
+            .merge_from_peer(&near, self.trust.clone(), NOW)?;
+        server.trust.authorize(&near)?;
+        self.trust.merge_from_peer(&far, server.trust.clone(), NOW)
     }
 
     fn invite(&mut self, secret: &[u8], uses: u32) {
@@ -78,11 +80,11 @@ impl Host {
         invitations.insert(fingerprint_of(secret), invitation);
     }
 
-    fn admit(&mut self, secret: &[u8], number: u16, now: Timestamp) -> Result<Self, Refusal> {
+    fn admit(&mut self, secret: &[u8], number: u16, now: Timestamp) -> Result<Self, Rejection> {
         let mut new = Self::new(number, &key(u16::MAX));
         let mut peer = new.peer();
         self.trust.admit(self.fingerprint, secret, &mut peer, now)?;
-        self.trust.judge(&peer)?;
+        self.trust.authorize(&peer)?;
         new.trust = self.trust.clone();
         Ok(new)
     }
@@ -146,8 +148,8 @@ fn expelled_host_is_told_and_a_new_key_pair_does_not_help_it() {
     a.expel(100, x.fingerprint);
     // The host is rejected at every step, even while its key is still valid.
     loop {
-        assert_eq!(x.meet(&mut a), Err(Refusal::Expelled(a.act())));
-        assert_eq!(Host::new(9, &key(0)).meet(&mut a), Err(Refusal::NoKey));
+        assert_eq!(x.meet(&mut a), Err(Rejection::Expelled(a.act())));
+        assert_eq!(Host::new(9, &key(0)).meet(&mut a), Err(Rejection::NoKey));
         if !a.step(key(1)) {
             break;
         }
@@ -167,11 +169,11 @@ fn host_that_was_away_catches_up_until_a_rotation_is_finished_without_it() {
     let mut finished = a.clone();
     let rotated = a.trust.document.with_next(key(3)).unwrap();
     finished.trust.document = rotated.with_next_in_use().without_old_keys();
-    assert_eq!(away.clone().meet(&mut finished), Err(Refusal::NoKey));
+    assert_eq!(away.clone().meet(&mut finished), Err(Rejection::NoKey));
 
     assert_eq!(away.meet(&mut a), Ok(()));
     assert_eq!(away.trust, a.trust);
-    assert!(matches!(x.meet(&mut away), Err(Refusal::Expelled(_))));
+    assert!(matches!(x.meet(&mut away), Err(Rejection::Expelled(_))));
 }
 
 #[test]
@@ -185,7 +187,7 @@ fn host_that_was_away_does_not_bring_the_reinstalled_machine_along() {
     let mut invited = away.admit(b"later", 10, NOW).unwrap();
     assert_eq!(away.meet(&mut a), Ok(()));
     for host in [&mut a, &mut away] {
-        assert_eq!(reinstalled.meet(host), Err(Refusal::NoKey));
+        assert_eq!(reinstalled.meet(host), Err(Rejection::NoKey));
     }
     assert_eq!(invited.meet(&mut a), Ok(()));
     assert_eq!(*invited.trust.document.primary(), key(1));
@@ -196,21 +198,27 @@ fn invitation_admits_its_number_of_hosts_in_its_time_at_its_inviter() {
     let [mut a, mut b, x] = cluster();
     a.invite(b"two", 2);
     a.meet(&mut b).unwrap();
-    assert_eq!(b.admit(b"two", 7, NOW).unwrap_err(), Refusal::Forgotten);
-    assert_eq!(a.admit(b"none", 7, NOW).unwrap_err(), Refusal::Forgotten);
+    assert_eq!(b.admit(b"two", 7, NOW).unwrap_err(), Rejection::Forgotten);
+    assert_eq!(a.admit(b"none", 7, NOW).unwrap_err(), Rejection::Forgotten);
     let end = NOW.plus(Duration::from_secs(600));
-    assert_eq!(a.admit(b"two", 7, end).unwrap_err(), Refusal::Expired(end));
+    assert_eq!(
+        a.admit(b"two", 7, end).unwrap_err(),
+        Rejection::Expired(end)
+    );
     // The second host asks twice, as if it had lost the first response.
     for number in [7, 8, 8] {
         a.admit(b"two", number, NOW).unwrap();
     }
-    let later = NOW.plus(REPEAT_WITHIN);
-    assert!(matches!(a.admit(b"two", 8, later), Err(Refusal::UsedUp(_))));
-    assert!(matches!(a.admit(b"two", 9, NOW), Err(Refusal::UsedUp(names)) if names.len() == 2));
+    let later = NOW.plus(READMIT_WINDOW);
+    assert!(matches!(
+        a.admit(b"two", 8, later),
+        Err(Rejection::UsedUp(_))
+    ));
+    assert!(matches!(a.admit(b"two", 9, NOW), Err(Rejection::UsedUp(names)) if names.len() == 2));
 
     a.invite(b"open", 1);
     a.expel(100, x.fingerprint);
-    assert_eq!(a.admit(b"open", 9, NOW).unwrap_err(), Refusal::Cancelled);
+    assert_eq!(a.admit(b"open", 9, NOW).unwrap_err(), Rejection::Cancelled);
 }
 
 #[test]
@@ -221,7 +229,7 @@ fn end_of_a_guest_or_of_its_inviter_survives_a_host_that_was_away() {
         let access = GuestAccess {
             key: TunnelKey([0; 32]),
             until: NOW.plus(hour),
-            only: Scope::default(),
+            only: GuestScope::default(),
         };
         let guest = Guest {
             made: inviter,
@@ -236,18 +244,18 @@ fn end_of_a_guest_or_of_its_inviter_survives_a_host_that_was_away() {
     first.trust.roster.guests.get_mut(&id(2)).unwrap().ended = Some(first.act());
     first.expel(100, second.peer().fingerprint);
     away.meet(&mut first).unwrap();
-    let ended = Err(Refusal::GuestExpelled(first.act()));
+    let ended = Err(Rejection::GuestExpelled(first.act()));
     for host in [&first, &away] {
-        let judge = |number, now| host.trust.judge_guest(id(number), now).map(drop);
+        let judge = |number, now| host.trust.authorize_guest(id(number), now).map(drop);
         assert_eq!(
             [1, 2, 3].map(|number| judge(number, NOW)),
             [Ok(()), ended.clone(), ended.clone()]
         );
         assert_eq!(
             judge(1, NOW.plus(hour)),
-            Err(Refusal::Expired(NOW.plus(hour)))
+            Err(Rejection::Expired(NOW.plus(hour)))
         );
-        assert_eq!(judge(4, NOW), Err(Refusal::UnknownGuest));
+        assert_eq!(judge(4, NOW), Err(Rejection::UnknownGuest));
     }
 }
 
@@ -299,7 +307,7 @@ const FIRST_HOSTS: usize = 6;
 /// Maximum number of new keys in a scenario. A host that misses more than sixteen is locked out.
 const KEYS_MAX: usize = 12;
 
-struct Story {
+struct Scenario {
     hosts: Vec<Host>,
     /// The index of each host's first installation.
     machines: Vec<usize>,
@@ -312,7 +320,7 @@ struct Story {
     number: u16,
 }
 
-impl Story {
+impl Scenario {
     fn new() -> Self {
         Self {
             hosts: cluster::<FIRST_HOSTS>().into(),
@@ -340,7 +348,7 @@ impl Story {
             };
         }
         if host.keys().contains(&new_key) {
-            let known = host.trust.roster.expelled();
+            let known = host.trust.roster.expelled_fingerprints();
             let is_known = |machine: &usize| known.contains(&self.hosts[*machine].fingerprint);
             let excluded = self.expelled.iter().copied().filter(is_known).collect();
             self.made.push((new_key, excluded));
@@ -418,7 +426,7 @@ proptest! {
     fn expelled_machine_never_gets_a_later_key_and_no_other_host_is_lost(
         events in proptest::collection::vec(event(), 0..90),
     ) {
-        let mut story = Story::new();
+        let mut story = Scenario::new();
         for event in &events {
             story.apply(event);
             story.assert_no_later_key_has_leaked();
@@ -432,7 +440,7 @@ proptest! {
                 prop_assert!(first.document.keys().all(|key| !host.keys().contains(key)));
             } else {
                 prop_assert_eq!(&host.trust.document, &first.document, "machine {}", machine);
-                prop_assert_eq!(host.trust.roster.expelled().len(), story.expelled.len());
+                prop_assert_eq!(host.trust.roster.expelled_fingerprints().len(), story.expelled.len());
             }
         }
     }

@@ -26,7 +26,7 @@ use crate::node::{Event, Member, Node, StreamRequest, Transmit};
 const DATAGRAM_BYTES_MAX: usize = 65_536;
 
 /// Maximum datagrams read per event-loop iteration; a few milliseconds of work.
-const DATAGRAMS_PER_TURN: usize = 256;
+const DATAGRAMS_PER_ITERATION: usize = 256;
 
 /// Maximum datagrams read before due timers fire. More than a full socket buffer holds.
 const DATAGRAMS_BEFORE_TIMERS: usize = 8192;
@@ -35,7 +35,7 @@ const DATAGRAMS_BEFORE_TIMERS: usize = 8192;
 const COMMANDS_MAX: usize = 4096;
 
 /// Maximum commands handled per event-loop iteration.
-const COMMANDS_PER_TURN: usize = 1024;
+const COMMANDS_PER_ITERATION: usize = 1024;
 
 /// How long to wait for space in a full send buffer before dropping the datagram.
 const SEND_TIMEOUT: Duration = Duration::from_millis(10);
@@ -156,7 +156,7 @@ impl CoreTask {
                 biased;
                 () = cancel.cancelled() => return,
                 // Ignore an error here: the next read reports it again.
-                _ = self.udp.readable() => if self.read_datagrams(DATAGRAMS_PER_TURN) {
+                _ = self.udp.readable() => if self.read_datagrams(DATAGRAMS_PER_ITERATION) {
                     // A socket that is always readable would starve the other tasks of this thread.
                     tokio::task::yield_now().await;
                 },
@@ -190,7 +190,7 @@ impl CoreTask {
             match self.udp.try_recv_from(&mut self.buffer) {
                 Ok((length, from)) => {
                     let from = sockets::canonical(from);
-                    let is_allowed = self.node.config().lets_in(from.ip());
+                    let is_allowed = self.node.config().allows_ip(from.ip());
                     self.stats.update(|stats| {
                         stats.packets_in += 1;
                         stats.bytes_in += length as u64;
@@ -219,7 +219,7 @@ impl CoreTask {
     }
 
     fn handle_queued_commands(&mut self, commands_rx: &mut mpsc::Receiver<CoreJob>) {
-        for _ in 0..COMMANDS_PER_TURN {
+        for _ in 0..COMMANDS_PER_ITERATION {
             match commands_rx.try_recv() {
                 Ok(command) => self.handle_command(command),
                 Err(_) => return,
@@ -229,7 +229,7 @@ impl CoreTask {
 
     fn handle_command(&mut self, command: CoreJob) {
         let now = Instant::now();
-        self.node.note_time(now);
+        self.node.advance_clock(now);
         command(self, now);
     }
 

@@ -43,9 +43,9 @@ use crate::wire::{Keyring, KeyringError};
 pub use self::security::KeysInUse;
 pub use self::stats::Stats;
 pub use self::streams::{
-    APP_CONNECTION_MARK, AppConnection, Entrances, JoinError, JoinErrorKind, Turn,
+    APP_CONNECTION_MARK, AppChannels, AppConnection, ConnectionPermit, JoinError, JoinErrorKind,
 };
-pub use crate::node::{Config, Event, Lost, Member, UdpClosed};
+pub use crate::node::{Config, Event, LostMember, Member, TcpOnlyMember};
 
 /// The application's side of state exchanges (push/pull). All methods but the last two are called
 /// on blocking threads, possibly several at once.
@@ -57,7 +57,7 @@ pub trait Delegate: Send + Sync + 'static {
     /// Returns the state to send when this node initiates an exchange; it may be less than the complete state.
     /// `peer` is the member as known here, possibly considered dead, and `None` before the first contact. The
     /// default returns the complete state.
-    fn opening(&self, peer: Option<&Member>, join: bool) -> Bytes {
+    fn initial_state(&self, peer: Option<&Member>, join: bool) -> Bytes {
         let _ = peer;
         self.local_state(join)
     }
@@ -73,12 +73,12 @@ pub trait Delegate: Send + Sync + 'static {
     /// peer does not support that. The message must include `members`, the digest of the local
     /// table: the application compares digests and calls [`Handle::exchange_tables`] if they
     /// differ. By default, tables are exchanged.
-    fn brief_opening(&self, peer: &Member, members: u64) -> Option<Bytes> {
+    fn initial_state_without_table(&self, peer: &Member, members: u64) -> Option<Bytes> {
         let _ = (peer, members);
         None
     }
 
-    /// Returns the reply if `theirs` is a query sent with [`Handle::ask_secret`], and `None`
+    /// Returns the reply if `theirs` is a query sent with [`Handle::query_encrypted`], and `None`
     /// otherwise. The query arrived encrypted, and the reply is encrypted with the same key. The
     /// default returns `None`.
     fn secret_reply(&self, theirs: &Bytes) -> Option<Bytes> {
@@ -89,14 +89,14 @@ pub trait Delegate: Send + Sync + 'static {
     /// Returns the reply to `theirs`, the state of a member that has not sent its table, or `None`
     /// to reply with the local table anyway. `members` is the digest of the local table. By
     /// default, the table is sent.
-    fn brief_reply(&self, theirs: &Bytes, members: u64) -> Option<Bytes> {
+    fn reply_without_table(&self, theirs: &Bytes, members: u64) -> Option<Bytes> {
         let _ = (theirs, members);
         None
     }
 
     /// Whether `theirs` is a query that this node responds to even while detached. Called on the
     /// async runtime, so it must not block.
-    fn is_answered_when_detached(&self, theirs: &Bytes) -> bool {
+    fn responds_when_detached(&self, theirs: &Bytes) -> bool {
         let _ = theirs;
         false
     }
@@ -105,7 +105,7 @@ pub trait Delegate: Send + Sync + 'static {
     /// before replying. The future's output tells whether to reply at all. The application must
     /// limit the number and duration of these waits. Called on the async runtime, so it must not
     /// block.
-    fn hold(&self, theirs: &Bytes) -> Option<Pin<Box<dyn Future<Output = bool> + Send + '_>>> {
+    fn long_poll(&self, theirs: &Bytes) -> Option<Pin<Box<dyn Future<Output = bool> + Send + '_>>> {
         let _ = theirs;
         None
     }
@@ -183,7 +183,7 @@ pub struct SharedPort {
     /// `config.bind`.
     pub inherited: Option<std::net::TcpListener>,
     /// Channels that receive non-gossip connections; `None` if the port is only for gossip.
-    pub entrances: Option<Entrances>,
+    pub entrances: Option<AppChannels>,
 }
 
 /// Like [`start`], but shares the TCP port with the application. Also returns a duplicate of the
@@ -337,14 +337,18 @@ impl Handle {
 
     /// Returns the members that have failed or left, to pass to [`Handle::add_lost`] in the next
     /// run. Failed members are retried until they respond or expire.
-    pub async fn lost(&self) -> Vec<Lost> {
-        let lost = self.inner.core.call(|core, now| core.node.lost(now)).await;
+    pub async fn lost_members(&self) -> Vec<LostMember> {
+        let lost = self
+            .inner
+            .core
+            .call(|core, now| core.node.lost_members(now))
+            .await;
         // The core is gone only after a shutdown.
         lost.unwrap_or_default()
     }
 
     /// Retries members of an earlier run, as if they had failed in this one.
-    pub async fn add_lost(&self, lost: Vec<Lost>) {
+    pub async fn add_lost(&self, lost: Vec<LostMember>) {
         let add = move |core: &mut CoreTask, now| core.node.add_lost(now, lost);
         // The core is gone only after a shutdown.
         let _ = self.inner.core.send(add).await;
@@ -353,12 +357,12 @@ impl Handle {
     /// Starts a state exchange with a member in the background, in addition to the periodic exchanges with
     /// members that the node selects.
     pub fn exchange(&self, with: SocketAddr) {
-        self.in_background(vec![StreamRequest::exchange(with)]);
+        self.spawn_requests(vec![StreamRequest::exchange(with)]);
     }
 
     /// Like [`Handle::exchange`], but both sides always send their member tables, regardless of the delegate.
     pub fn exchange_tables(&self, with: SocketAddr) {
-        self.in_background(vec![StreamRequest::PushPull {
+        self.spawn_requests(vec![StreamRequest::PushPull {
             to: with,
             join: false,
             full: true,
@@ -367,7 +371,7 @@ impl Handle {
 
     /// Joins a node in the background. It does not become a seed.
     pub fn join_once(&self, node: SocketAddr) {
-        self.in_background(vec![StreamRequest::join(node)]);
+        self.spawn_requests(vec![StreamRequest::join(node)]);
     }
 
     /// Starts a state exchange with a random member.
@@ -379,22 +383,26 @@ impl Handle {
             .try_send(|core, _| core.node.exchange_with_any());
     }
 
-    /// Sends a query to a member's application, and returns what its [`Delegate::brief_reply`]
+    /// Sends a query to a member's application, and returns what its [`Delegate::reply_without_table`]
     /// returns for `question`. Only use this with members that support the query.
     ///
     /// # Errors
     /// If the connection fails or there is no response. Nothing has changed.
-    pub async fn ask(&self, to: SocketAddr, question: Bytes) -> Result<Bytes, JoinError> {
+    pub async fn query(&self, to: SocketAddr, question: Bytes) -> Result<Bytes, JoinError> {
         let reply = self.inner.streams.query(to, question, false).await;
         reply.map_err(|error| (&error).into())
     }
 
-    /// Like [`Handle::ask`], but the query and the response are encrypted even if other messages
+    /// Like [`Handle::query`], but the query and the response are encrypted even if other messages
     /// are not. Returns what the peer's [`Delegate::secret_reply`] returns.
     ///
     /// # Errors
     /// If there are no keys, the connection fails, or there is no response. Nothing has changed.
-    pub async fn ask_secret(&self, to: SocketAddr, question: Bytes) -> Result<Bytes, JoinError> {
+    pub async fn query_encrypted(
+        &self,
+        to: SocketAddr,
+        question: Bytes,
+    ) -> Result<Bytes, JoinError> {
         let reply = self.inner.streams.query(to, question, true).await;
         reply.map_err(|error| (&error).into())
     }
@@ -449,11 +457,11 @@ impl Handle {
     pub fn send(&self, to: SocketAddr, payloads: Vec<Bytes>) {
         let messages = payloads.into_iter();
         let messages = messages.map(|payload| StreamRequest::User { to, payload });
-        self.in_background(messages.collect());
+        self.spawn_requests(messages.collect());
     }
 
     /// Carries out requests sequentially in the background, until shutdown.
-    fn in_background(&self, requests: Vec<StreamRequest>) {
+    fn spawn_requests(&self, requests: Vec<StreamRequest>) {
         let (streams, cancel) = (self.inner.streams.clone(), self.inner.cancel.clone());
         let work = async move {
             for request in requests {
@@ -483,16 +491,16 @@ impl Handle {
     }
 
     /// Returns the members reachable by TCP but not by UDP, ordered by name.
-    pub fn udp_closed(&self) -> Arc<Vec<UdpClosed>> {
+    pub fn udp_closed(&self) -> Arc<Vec<TcpOnlyMember>> {
         self.inner.stats.udp_closed()
     }
 
-    /// See [`Node::take_unanswered`].
-    pub async fn take_unanswered(&self) -> BTreeSet<String> {
+    /// See [`Node::take_missed_pings`].
+    pub async fn take_missed_pings(&self) -> BTreeSet<String> {
         let unanswered = self
             .inner
             .core
-            .call(|core, _| core.node.take_unanswered())
+            .call(|core, _| core.node.take_missed_pings())
             .await;
         // The core is gone only after a shutdown.
         unanswered.unwrap_or_default()

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use super::decode_errors::ErrorLog;
-use crate::node::{Counters, Node, UdpClosed};
+use crate::node::{Counters, Node, TcpOnlyMember};
 
 /// Counters (since the start) and gauges of a running member.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -78,7 +78,7 @@ pub struct Stats {
 pub(super) struct SharedStats {
     stats: Mutex<Stats>,
     error_log: ErrorLog,
-    udp_closed: Mutex<Arc<Vec<UdpClosed>>>,
+    udp_closed: Mutex<Arc<Vec<TcpOnlyMember>>>,
 }
 
 impl SharedStats {
@@ -98,12 +98,12 @@ impl SharedStats {
     }
 
     /// Members reachable by TCP but not by UDP.
-    pub(super) fn udp_closed(&self) -> Arc<Vec<UdpClosed>> {
+    pub(super) fn udp_closed(&self) -> Arc<Vec<TcpOnlyMember>> {
         let closed = self.udp_closed.lock();
         closed.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(super) fn publish_udp_closed(&self, closed: Vec<UdpClosed>) {
+    pub(super) fn publish_udp_closed(&self, closed: Vec<TcpOnlyMember>) {
         let published = self.udp_closed.lock();
         *published.unwrap_or_else(PoisonError::into_inner) = Arc::new(closed);
     }

@@ -34,12 +34,12 @@ use super::security::{self, Security};
 use super::stats::SharedStats;
 use super::{Config, Delegate};
 use crate::wire::message::{PushPull, StreamMessage};
-use crate::wire::{Envelope, Protection, SealError, StreamSide, encode_stream};
+use crate::wire::{Envelope, SealError, StreamEncryption, StreamSide, encode_stream};
 
 pub(super) use self::error::StreamError;
 pub use self::error::{JoinError, JoinErrorKind};
 pub(super) use self::limits::accept;
-pub use self::limits::{APP_CONNECTION_MARK, AppConnection, Entrances, Turn};
+pub use self::limits::{APP_CONNECTION_MARK, AppChannels, AppConnection, ConnectionPermit};
 
 /// Maximum number of concurrent state exchanges initiated by peers.
 const INBOUND_EXCHANGES_MAX: usize = 32;
@@ -85,7 +85,7 @@ enum ExchangeRole {
         /// The peer's application state.
         theirs: Bytes,
         /// How the peer's request was encrypted.
-        protection: Protection,
+        protection: StreamEncryption,
     },
 }
 
@@ -99,11 +99,11 @@ impl ExchangeRole {
         }
     }
 
-    /// Returns how the request being replied to was encrypted; `Protection::None` for the
+    /// Returns how the request being replied to was encrypted; `StreamEncryption::None` for the
     /// initiator.
-    fn request(&self) -> &Protection {
+    fn request_protection(&self) -> &StreamEncryption {
         match self {
-            Self::Initiator(_) => &Protection::None,
+            Self::Initiator(_) => &StreamEncryption::None,
             Self::Responder { protection, .. } => protection,
         }
     }
@@ -162,12 +162,12 @@ impl Streams {
     /// request being replied to, if any, was encrypted.
     fn encoder(
         &self,
-        request: &Protection,
+        request: &StreamEncryption,
     ) -> impl Fn(&StreamMessage, StreamSide) -> Result<Vec<u8>, SealError> + Send + use<> {
-        self.encoder_in(self.security.envelope().answering(request))
+        self.encoder_with(self.security.envelope().for_reply(request))
     }
 
-    fn encoder_in(
+    fn encoder_with(
         &self,
         envelope: Envelope,
     ) -> impl Fn(&StreamMessage, StreamSide) -> Result<Vec<u8>, SealError> + Send + use<> {
@@ -194,7 +194,7 @@ impl Streams {
         }
         let (peer, side) = role.side();
         let own_state = move |core: &mut CoreTask, _| {
-            let peer = peer.and_then(|addr| core.node.known_at(addr));
+            let peer = peer.and_then(|addr| core.node.last_member_at(addr));
             let table = match is_fetch {
                 true => core.node.table_for_copy(),
                 false => core.node.push_pull(join),
@@ -202,13 +202,16 @@ impl Streams {
             (table, peer, core.node.is_detached())
         };
         let (mut ours, peer, is_detached) = self.core.call(own_state).await?;
-        let (delegate, encode) = (self.delegate.clone(), self.encoder(role.request()));
+        let (delegate, encode) = (
+            self.delegate.clone(),
+            self.encoder(role.request_protection()),
+        );
         let sealed = tokio::task::spawn_blocking(move || {
             ours.user_state = match role {
                 // Send no state while detached, or peers would use the state of a node that they
                 // cannot reach.
                 _ if is_detached => Bytes::new(),
-                ExchangeRole::Initiator(_) => delegate.opening(peer.as_ref(), join),
+                ExchangeRole::Initiator(_) => delegate.initial_state(peer.as_ref(), join),
                 ExchangeRole::Responder { theirs, .. } => delegate.reply(&theirs, join),
             };
             encode(&StreamMessage::PushPull(ours), side)
@@ -232,12 +235,15 @@ impl Streams {
             ExchangeRole::Initiator(_) => None,
             ExchangeRole::Responder { theirs, .. } => Some(theirs.clone()),
         };
-        let (delegate, encode) = (self.delegate.clone(), self.encoder(role.request()));
-        let encode_secret = match role.request() {
-            Protection::Key(key) => {
-                Some(self.encoder_in(self.security.envelope().only(key.clone())))
+        let (delegate, encode) = (
+            self.delegate.clone(),
+            self.encoder(role.request_protection()),
+        );
+        let encode_secret = match role.request_protection() {
+            StreamEncryption::Key(key) => {
+                Some(self.encoder_with(self.security.envelope().with_only_key(key.clone())))
             }
-            Protection::None => None,
+            StreamEncryption::None => None,
         };
         let sealed = tokio::task::spawn_blocking(move || {
             if let (Some(theirs), Some(encode)) = (&theirs, encode_secret)
@@ -250,8 +256,8 @@ impl Streams {
                 return Some(encode(&StreamMessage::PushPull(ours), side)).transpose();
             }
             let state = match (theirs, peer) {
-                (Some(theirs), _) => delegate.brief_reply(&theirs, members),
-                (None, Some(peer)) => delegate.brief_opening(&peer, members),
+                (Some(theirs), _) => delegate.reply_without_table(&theirs, members),
+                (None, Some(peer)) => delegate.initial_state_without_table(&peer, members),
                 (None, None) => None,
             };
             state

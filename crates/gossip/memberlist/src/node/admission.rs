@@ -19,10 +19,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::cluster_id::{ClusterId, Membership};
-use super::membership::AccusationSource;
+use super::membership::ReportSource;
 use super::{Node, StreamRequest};
 use crate::wire::message::{
-    Accusation, Ack, Alive, Message, MessageRef, NodeState, PushNode, PushPull, socket_addr,
+    Ack, Alive, FailureReport, Message, MessageRef, NodeState, PushNode, PushPull, socket_addr,
 };
 
 /// How long an outsider's messages are dropped. Covers its suspicion timeout for this node, plus
@@ -62,14 +62,15 @@ impl Node {
         };
         let clusters = self.clusters_in(table);
         let has_one_side_none = own.cluster.is_none() || clusters.is_empty();
-        if has_one_side_none && !table.join && !self.recognises(now, own, sender, table) {
+        if has_one_side_none && !table.join && !self.looks_like_own_cluster(now, own, sender, table)
+        {
             self.add_outsiders(now, live_rows(table).map(address_of));
             return Err(OtherCluster { reply: None });
         }
         if table.join
             && let Some(theirs) = self.membership_in(&sender.meta)
         {
-            self.yield_to_followers(now, theirs, live_rows(table).count());
+            self.rejoin_larger_cluster(now, theirs, live_rows(table).count());
         }
         self.admit_table(now, sender, table, &clusters)
     }
@@ -90,7 +91,7 @@ impl Node {
         };
         let clusters = self.clusters_in(table);
         let admitted = self.admit_table(now, sender, table, &clusters);
-        self.note_seed_reply(now, from, sender, clusters.first().copied());
+        self.record_seed_reply(now, from, sender, clusters.first().copied());
         admitted
     }
 
@@ -140,7 +141,7 @@ impl Node {
     }
 
     /// Guesses whether a table belongs to this node's cluster when one side has no identity.
-    fn recognises(
+    fn looks_like_own_cluster(
         &self,
         now: Instant,
         own: Membership,
@@ -205,7 +206,7 @@ impl Node {
         if has_stayed {
             self.set_cluster(cluster);
         }
-        self.postpone_founding(now);
+        self.postpone_cluster_id_creation(now);
         has_stayed
     }
 
@@ -237,9 +238,9 @@ impl Node {
             .find(name)
             .filter(|entry| entry.addr() == address);
         if let Some(entry) = entry.filter(|_| name != self.config.name) {
-            let leave = Accusation::leave(name, entry.incarnation);
+            let leave = FailureReport::leave(name, entry.incarnation);
             self.add_outsiders(now, [address]);
-            self.dead(now, leave, AccusationSource::Local);
+            self.handle_dead(now, leave, ReportSource::Local);
         }
     }
 
@@ -261,7 +262,7 @@ impl Node {
     }
 
     /// Whether a ping or a user message on a connection from this address must be dropped.
-    pub fn refuses_stream(&self, now: Instant, from: IpAddr) -> bool {
+    pub fn rejects_stream(&self, now: Instant, from: IpAddr) -> bool {
         let ports = SocketAddr::new(from, 0)..=SocketAddr::new(from, u16::MAX);
         let mut outsiders = self.identity.outsiders.range(ports);
         let mut members = self.table.iter().filter(|entry| entry.is_live());
@@ -270,13 +271,13 @@ impl Node {
 
     /// Responds to a node of another cluster in a way that makes it remove this node from its
     /// table.
-    pub(super) fn answer_outsider(&mut self, from: SocketAddr, message: &MessageRef<'_>) {
+    pub(super) fn respond_to_outsider(&mut self, from: SocketAddr, message: &MessageRef<'_>) {
         let us = self.config.name.as_str();
         match message {
             // Use a wrong sequence number so that the probe fails.
             Message::Ping(ping) if ping.node == us => self.send_identity(from, !ping.seq_no),
             Message::Suspect(suspect) if suspect.node == us && self.cluster().is_some() => {
-                let leave = Message::Dead(Accusation::leave(us, suspect.incarnation));
+                let leave = Message::Dead(FailureReport::leave(us, suspect.incarnation));
                 self.send(from, &[self.encode(&leave)], false);
             }
             _ => {}

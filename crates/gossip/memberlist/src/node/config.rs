@@ -316,7 +316,7 @@ impl Config {
     }
 
     /// Whether traffic from this address is accepted.
-    pub fn lets_in(&self, ip: IpAddr) -> bool {
+    pub fn allows_ip(&self, ip: IpAddr) -> bool {
         self.allow_from.is_empty() || self.allow_from.iter().any(|net| net.contains(ip))
     }
 

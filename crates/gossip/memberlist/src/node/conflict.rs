@@ -20,11 +20,11 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use super::membership::AccusationSource;
+use super::membership::ReportSource;
 use super::table::MemberEntry;
 use super::timers::Timer;
 use super::{Event, Node, StreamRequest};
-use crate::wire::message::{Accusation, Alive, Message, NodeState, Ping, RawIp, socket_addr};
+use crate::wire::message::{Alive, FailureReport, Message, NodeState, Ping, RawIp, socket_addr};
 
 /// Minimum interval between conflict events for one name.
 const CONFLICT_EVENT_INTERVAL_MIN: Duration = Duration::from_secs(10);
@@ -245,22 +245,22 @@ impl Node {
         };
         let incarnation = entry.incarnation;
         if entry.is_live() {
-            self.dead(
+            self.handle_dead(
                 now,
-                Accusation::leave(&name, incarnation),
-                AccusationSource::Local,
+                FailureReport::leave(&name, incarnation),
+                ReportSource::Local,
             );
         } else {
             entry.state = NodeState::Left;
         }
-        self.alive(now, claim);
+        self.handle_alive(now, claim);
         self.counters.moves += 1;
         self.announce_move(&name, incarnation);
     }
 
     /// Changes the address that peers reach us at, and announces the move.
     pub fn set_advertise(&mut self, now: Instant, advertise: IpAddr) {
-        self.note_time(now);
+        self.advance_clock(now);
         if advertise == self.config.advertise || self.leaving {
             return;
         }
@@ -302,7 +302,7 @@ impl Node {
             return;
         };
         let alive = self.encode(&Message::Alive(entry.alive()));
-        let leave_message = self.encode(&Message::Dead(Accusation::leave(name, left_at)));
+        let leave_message = self.encode(&Message::Dead(FailureReport::leave(name, left_at)));
         for target in self.sample_live(MOVE_TARGETS_MAX) {
             self.send(
                 target.to,

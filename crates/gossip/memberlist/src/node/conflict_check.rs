@@ -24,10 +24,10 @@ use std::time::{Duration, Instant};
 use rand::RngExt;
 
 use super::Node;
-use super::membership::AccusationSource;
+use super::membership::ReportSource;
 use super::table::MemberEntry;
 use super::timers::Timer;
-use crate::wire::message::{Accusation, NodeState};
+use crate::wire::message::{FailureReport, NodeState};
 
 /// Maximum number of randomly chosen members contacted per merged table. The others appear in the
 /// next table if they are still disputed.
@@ -80,14 +80,14 @@ impl ConflictChecks {
     }
 
     /// Records that a long-dead member has returned with a newer incarnation.
-    pub(super) fn note_rejoin(&mut self, now: Instant) {
+    pub(super) fn record_rejoin(&mut self, now: Instant) {
         self.rejoins.push_back(now);
         if self.rejoins.len() > REJOINS_MIN {
             self.rejoins.pop_front();
         }
     }
 
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.pending.len() < PENDING_CHECKS_MAX
     }
 
@@ -145,7 +145,7 @@ impl Node {
         }
         for ConflictingRow { name, accused } in std::mem::take(&mut self.conflict_checks.sampled) {
             match accused {
-                None => self.repeat_accusation(now, &name),
+                None => self.resend_suspect(now, &name),
                 Some(_) if self.conflict_checks.pending.contains_key(&name) => {}
                 Some(incarnation) => {
                     let check = PendingCheck {
@@ -160,14 +160,14 @@ impl Node {
     }
 
     /// Handles a `dead` message of a peer.
-    pub(super) fn handle_reported_death(&mut self, now: Instant, dead: Accusation) {
+    pub(super) fn handle_reported_death(&mut self, now: Instant, dead: FailureReport) {
         let pending = self.conflict_checks.pending.get(&dead.node);
         let is_pending = pending.is_some_and(|check| {
             check.declared_by.is_some() && check.incarnation == dead.incarnation
         });
         match self.refutation_deadline(now, &dead) {
             Some(_) if is_pending => {}
-            Some(until) if self.conflict_checks.has_room() => {
+            Some(until) if self.conflict_checks.has_capacity() => {
                 let check = PendingCheck {
                     incarnation: dead.incarnation,
                     declared_by: Some(dead.from),
@@ -175,16 +175,16 @@ impl Node {
                 };
                 self.start_check(dead.node, check);
             }
-            _ => self.dead(now, dead, AccusationSource::Peer),
+            _ => self.handle_dead(now, dead, ReportSource::Peer),
         }
     }
 
     /// Returns the time until which a member may refute its reported death; `None` if the report applies at once.
-    fn refutation_deadline(&self, now: Instant, dead: &Accusation) -> Option<Instant> {
+    fn refutation_deadline(&self, now: Instant, dead: &FailureReport) -> Option<Instant> {
         let entry = self.table.find(&dead.node)?;
         let is_leave = dead.from == dead.node;
         let is_refutable = (entry.incarnation..u32::MAX).contains(&dead.incarnation);
-        if is_leave || !is_refutable || entry.last_answer.is_none() {
+        if is_leave || !is_refutable || entry.last_ack.is_none() {
             return None;
         }
         let accused_at = match entry.state {
@@ -198,14 +198,15 @@ impl Node {
     /// Sends the accused member a suspect message, and starts waiting for its refutation.
     fn start_check(&mut self, name: String, check: PendingCheck) {
         let entry = self.table.find(&name);
-        let Some(entry) = entry.filter(|_| self.conflict_checks.has_room()) else {
+        let Some(entry) = entry.filter(|_| self.conflict_checks.has_capacity()) else {
             return;
         };
         let to = entry.addr();
         let suspect = self.encode_suspect(&name, check.incarnation);
         self.send(to, &[suspect], false);
         self.counters.accused_asked += 1;
-        self.timers.arm_by(Timer::ConflictChecks, check.until);
+        self.timers
+            .arm_no_later_than(Timer::ConflictChecks, check.until);
         self.conflict_checks.pending.insert(name, check);
     }
 
@@ -229,15 +230,15 @@ impl Node {
                 self.counters.accused_answered += 1;
                 continue;
             }
-            let accusation = |from| Accusation {
+            let accusation = |from| FailureReport {
                 incarnation,
                 node,
                 from,
             };
-            let source = AccusationSource::Peer;
+            let source = ReportSource::Peer;
             match check.declared_by {
-                Some(accuser) => self.dead(now, accusation(accuser), source),
-                None => self.suspect(now, accusation(self.config.name.clone()), source),
+                Some(accuser) => self.handle_dead(now, accusation(accuser), source),
+                None => self.handle_suspect(now, accusation(self.config.name.clone()), source),
             }
         }
         if let Some(next) = next {

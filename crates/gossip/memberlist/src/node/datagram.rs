@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::table::MemberEntry;
 use super::{Node, Transmit};
 use crate::wire::encode_message;
-use crate::wire::message::{Accusation, Message};
+use crate::wire::message::{FailureReport, Message};
 
 /// Header of a compound message: type and count.
 pub(super) const COMPOUND_BYTES: usize = 2;
@@ -72,7 +72,7 @@ impl Node {
 
     /// Encodes a suspect message from this node.
     pub(super) fn encode_suspect(&self, name: &str, incarnation: u32) -> Bytes {
-        self.encode(&Message::Suspect(Accusation {
+        self.encode(&Message::Suspect(FailureReport {
             incarnation,
             node: name.to_owned(),
             from: self.config.name.clone(),

@@ -5,7 +5,7 @@
 
 use super::Node;
 use super::queue::transmit_limit;
-use crate::wire::message::{Accusation, MessageRef, NodeState, socket_addr};
+use crate::wire::message::{FailureReport, MessageRef, NodeState, socket_addr};
 
 impl Node {
     /// Counts a received message as a transmit of the same queued message, while the queue exceeds
@@ -47,13 +47,13 @@ impl Node {
                             && entry.addr() == socket_addr(alive.addr, port)
                     })
             }
-            MessageRef::Suspect(accusation) => self.is_duplicate_accusation(accusation, true),
-            MessageRef::Dead(accusation) => self.is_duplicate_accusation(accusation, false),
+            MessageRef::Suspect(accusation) => self.is_duplicate_report(accusation, true),
+            MessageRef::Dead(accusation) => self.is_duplicate_report(accusation, false),
             _ => false,
         }
     }
 
-    fn is_duplicate_accusation(&self, accusation: &Accusation<&str>, merely_suspect: bool) -> bool {
+    fn is_duplicate_report(&self, accusation: &FailureReport<&str>, merely_suspect: bool) -> bool {
         // A report about this node may need a refutation, and irrefutable reports must be counted.
         if accusation.node == self.config.name || accusation.incarnation == u32::MAX {
             return false;

@@ -16,7 +16,7 @@ use super::queue::TransmitQueue;
 use super::table::MemberEntry;
 use super::timers::Timers;
 use super::{Event, Member, Node, StreamRequest};
-use crate::wire::message::{Accusation, Alive, Message, NodeState, PushNode, socket_addr};
+use crate::wire::message::{Alive, FailureReport, Message, NodeState, PushNode, socket_addr};
 
 /// Members that receive the leave message directly. The others receive it by gossip.
 const TARGETS_MAX: usize = 1024;
@@ -29,7 +29,7 @@ impl Node {
 
     /// Leaves the cluster until [`Node::attach`].
     pub fn detach(&mut self, now: Instant) {
-        self.note_time(now);
+        self.advance_clock(now);
         if self.is_detached || self.leaving {
             return;
         }
@@ -49,7 +49,7 @@ impl Node {
 
     /// Makes a detached node a member again.
     pub fn attach(&mut self, now: Instant) {
-        self.note_time(now);
+        self.advance_clock(now);
         if self.leaving || !std::mem::take(&mut self.is_detached) {
             return;
         }
@@ -58,7 +58,7 @@ impl Node {
         self.members_version += 1;
         self.announce_self(Urgency::Immediate);
         self.arm_periodic_timers(now);
-        self.postpone_founding(now);
+        self.postpone_cluster_id_creation(now);
         // Exchange states with one member, since the cluster lacks this node's application state.
         let partner = self.sample_live(1).into_iter();
         self.requests
@@ -67,12 +67,12 @@ impl Node {
 
     /// Applies the fetched table of a member. Returns the digest that the table has at that member.
     pub fn copy_table(&mut self, now: Instant, rows: Vec<PushNode>) -> u64 {
-        self.note_time(now);
+        self.advance_clock(now);
         let live = rows
             .iter()
             .filter(|row| matches!(row.state, NodeState::Alive | NodeState::Suspect));
         let hashes = live.map(|row| {
-            let entry = MemberEntry::new(alive_of(row.clone()), now);
+            let entry = MemberEntry::new(alive_from_row(row.clone()), now);
             row_hash(entry.hash, entry.incarnation, row.state)
         });
         let digest = hashes.fold(0, u64::wrapping_add);
@@ -103,13 +103,13 @@ impl Node {
             let state = row.state;
             if !matches!(state, NodeState::Alive | NodeState::Suspect) {
                 if self.rejoin.address_of(&row.name).is_none() {
-                    self.remember_stranger(now, &row, state);
+                    self.remember_unknown_node(now, &row, state);
                 }
                 departures.insert(row.name, state);
                 continue;
             }
             // Treat suspects as alive: the member that sent the table decides whether they die.
-            let entry = MemberEntry::new(alive_of(row), now);
+            let entry = MemberEntry::new(alive_from_row(row), now);
             if entry.name == self.config.name && entry.addr() == own_address {
                 listed_at = Some(entry.incarnation);
             }
@@ -151,7 +151,7 @@ impl Node {
     }
 
     /// Remembers a node as lost if it is neither in the table nor banned.
-    pub(super) fn remember_stranger(&mut self, now: Instant, row: &PushNode, state: NodeState) {
+    pub(super) fn remember_unknown_node(&mut self, now: Instant, row: &PushNode, state: NodeState) {
         if self.table.find(&row.name).is_none() && !self.is_banned(&row.meta) {
             let address = socket_addr(row.addr, row.port);
             self.rejoin.remember_loss(&row.name, address, state, now);
@@ -170,7 +170,7 @@ impl Node {
         own.incarnation = self.incarnation;
         self.members_version += 1;
         let alive = Message::Alive(own.alive());
-        let leave = Message::Dead(Accusation::leave(&self.config.name, self.incarnation));
+        let leave = Message::Dead(FailureReport::leave(&self.config.name, self.incarnation));
         let parts = [self.encode(&alive), self.encode(&leave)];
         for target in self.sample_live(TARGETS_MAX) {
             self.send(target.to, &parts, target.crc);
@@ -184,7 +184,7 @@ impl Node {
     }
 }
 
-pub(super) fn alive_of(row: PushNode) -> Alive {
+pub(super) fn alive_from_row(row: PushNode) -> Alive {
     Alive {
         incarnation: row.incarnation,
         node: row.name,

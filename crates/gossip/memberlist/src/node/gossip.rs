@@ -42,7 +42,7 @@ impl Node {
     /// Sends an application message to all members: at once to a few, then by gossip until its
     /// transmit count is sufficient for the size of the cluster. A message with a `key` replaces an
     /// older one of that key that is still queued. It joins the gossip round after the latest time
-    /// passed to the node, see [`Node::note_time`].
+    /// passed to the node, see [`Node::advance_clock`].
     pub fn broadcast(&mut self, key: Option<String>, payload: Bytes) {
         self.broadcast_with(key, payload, &Priority::default());
     }
@@ -69,7 +69,7 @@ impl Node {
         let message_id = lazy_push::message_id(&payload);
         // Mark the message as seen, so that copies relayed by other members are not delivered back
         // to the application.
-        self.note_seen(message_id);
+        self.record_seen(message_id);
         let encoded = self.encode(&Message::User(payload));
         let eager = EagerBroadcast {
             encoded: encoded.clone(),

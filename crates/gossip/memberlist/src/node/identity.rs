@@ -22,15 +22,15 @@ use super::membership::Urgency;
 use super::table::MemberEntry;
 use super::timers::Timer;
 use super::{Event, LEAVE_TARGETS_MAX, Member, Node};
-use crate::wire::message::{Accusation, Alive, Message, NodeState};
+use crate::wire::message::{Alive, FailureReport, Message, NodeState};
 
 /// How long no member may join before a cluster identity is generated. Two probe intervals, so that
 /// an existing cluster that still lists this node has time to contact it.
-const FOUNDING_DELAY: Duration = Duration::from_secs(2);
+const CLUSTER_ID_CREATION_DELAY: Duration = Duration::from_secs(2);
 /// Time after the start for which an incomplete cluster waits for its other parts.
 const FORMATION_TIME: Duration = Duration::from_secs(600);
 /// Time for the application to drop the data of the old cluster before this node joins the new one.
-const MOVE_PAUSE: Duration = Duration::from_millis(300);
+const MOVE_DELAY: Duration = Duration::from_millis(300);
 
 /// The local node's cluster identity, and the nodes that it rejects.
 #[derive(Debug, Default)]
@@ -60,22 +60,23 @@ impl Node {
     pub(super) fn start_identity(&mut self, now: Instant) {
         self.identity.own = self.membership_in(&self.config.meta);
         self.identity.forming_until = self.cluster().is_none().then(|| now + FORMATION_TIME);
-        self.postpone_founding(now);
+        self.postpone_cluster_id_creation(now);
     }
 
     pub(super) fn is_forming(&self, now: Instant) -> bool {
         self.identity.forming_until.is_some_and(|until| now < until)
     }
 
-    pub(super) fn postpone_founding(&mut self, now: Instant) {
+    pub(super) fn postpone_cluster_id_creation(&mut self, now: Instant) {
         if self.identity.own.is_some_and(|own| own.cluster.is_none()) {
-            self.timers.arm(Timer::Founding, now + FOUNDING_DELAY);
+            self.timers
+                .arm(Timer::Founding, now + CLUSTER_ID_CREATION_DELAY);
         }
     }
 
     /// Generates the cluster identity if this node is responsible for it. Otherwise tries again
     /// later.
-    pub(super) fn try_founding(&mut self, now: Instant) {
+    pub(super) fn try_create_cluster_id(&mut self, now: Instant) {
         let peers = self.live_peers_len();
         let is_complete = if self.is_forming(now) {
             peers > 0 && self.has_all_seeds()
@@ -84,7 +85,7 @@ impl Node {
         };
         // Require a majority, so that only one side of a partition generates an identity.
         let has_majority = || {
-            let lost = self.lost(now);
+            let lost = self.lost_members(now);
             lost.iter().filter(|member| !member.has_left).count() <= peers
         };
         let precedes = |entry: &MemberEntry| {
@@ -96,7 +97,7 @@ impl Node {
             let cluster = ClusterId(self.rng.random());
             self.set_cluster(cluster);
         }
-        self.postpone_founding(now);
+        self.postpone_cluster_id_creation(now);
     }
 
     /// Adopts the identity `cluster` and announces it.
@@ -123,8 +124,8 @@ impl Node {
     }
 
     /// Leaves the present cluster, forgets it, and joins the seeds as a member of `cluster`.
-    pub(super) fn move_to(&mut self, now: Instant, cluster: ClusterId) {
-        let leave = Accusation::leave(&self.config.name, self.incarnation);
+    pub(super) fn move_to_cluster(&mut self, now: Instant, cluster: ClusterId) {
+        let leave = FailureReport::leave(&self.config.name, self.incarnation);
         let leave = [self.encode(&Message::Dead(leave))];
         for target in self.sample_live(LEAVE_TARGETS_MAX) {
             self.send(target.to, &leave, target.crc);
@@ -148,6 +149,6 @@ impl Node {
         self.rejoin.forget_cluster();
         self.drop_broadcasts();
         self.set_cluster(cluster);
-        self.timers.arm(Timer::JoinSeeds, now + MOVE_PAUSE);
+        self.timers.arm(Timer::JoinSeeds, now + MOVE_DELAY);
     }
 }

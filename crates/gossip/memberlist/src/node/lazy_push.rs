@@ -173,7 +173,7 @@ impl Node {
     }
 
     /// Records a message of the local application as seen, so that it is not delivered back.
-    pub(super) fn note_seen(&mut self, message_id: u32) {
+    pub(super) fn record_seen(&mut self, message_id: u32) {
         if self.lazy_push_enabled() {
             self.lazy_push.mark_seen(self.clock, message_id);
         }

@@ -13,7 +13,9 @@ use super::table::MemberEntry;
 use super::timers::Timer;
 use super::{Event, Node};
 use crate::wire::encode_message;
-use crate::wire::message::{Accusation, Alive, Message, NodeState, RawIp, Versions, socket_addr};
+use crate::wire::message::{
+    Alive, FailureReport, Message, NodeState, RawIp, Versions, socket_addr,
+};
 
 /// A suspect or dead message this far ahead of the local incarnation cannot result from ordinary
 /// refutations.
@@ -36,7 +38,7 @@ const ANNOUNCEMENTS_MAX: usize = 512;
 
 /// Origin of a suspect or dead report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum AccusationSource {
+pub(super) enum ReportSource {
     /// A message or a state exchange.
     Peer,
     /// Probing, suspicion timeout or departure of the local node.
@@ -52,11 +54,11 @@ pub(super) enum Urgency {
     Immediate,
 }
 
-impl From<AccusationSource> for Urgency {
-    fn from(source: AccusationSource) -> Self {
+impl From<ReportSource> for Urgency {
+    fn from(source: ReportSource) -> Self {
         match source {
-            AccusationSource::Peer => Self::NextRound,
-            AccusationSource::Local => Self::Immediate,
+            ReportSource::Peer => Self::NextRound,
+            ReportSource::Local => Self::Immediate,
         }
     }
 }
@@ -83,7 +85,7 @@ impl Node {
     }
 
     /// Handles an `alive` message.
-    pub(super) fn alive(&mut self, now: Instant, mut alive: Alive) {
+    pub(super) fn handle_alive(&mut self, now: Instant, mut alive: Alive) {
         let ours = alive.node == self.config.name;
         if ours && self.leaving || alive.incarnation == 0 {
             return;
@@ -112,7 +114,7 @@ impl Node {
                 self.apply_alive(now, alive);
                 return;
             }
-            self.repeat_accusation(now, &alive.node);
+            self.resend_suspect(now, &alive.node);
         } else {
             self.apply_alive(now, alive);
         }
@@ -141,8 +143,8 @@ impl Node {
         self.table
             .insert(MemberEntry::new(alive.clone(), now), &mut self.rng);
         self.reschedule_push_pull(now);
-        self.postpone_founding(now);
-        self.note_arrival(&alive);
+        self.postpone_cluster_id_creation(now);
+        self.record_seed_join(&alive);
         self.announce(&name, Message::Alive(alive), Urgency::NextRound);
         self.emit_joined(&name);
         if first_peer && !self.leaving {
@@ -158,7 +160,7 @@ impl Node {
             return;
         };
         if alive.incarnation > entry.incarnation && self.is_long_dead(entry, now) {
-            self.conflict_checks.note_rejoin(now);
+            self.conflict_checks.record_rejoin(now);
         }
         let Some(entry) = self.table.find_mut(&name) else {
             return;
@@ -176,7 +178,7 @@ impl Node {
         let member = entry.member();
         // An armed reminder means that this node's own probe of the member failed.
         if self.timers.is_armed(&Timer::Reminder(name.clone())) {
-            self.udp_paths.note_unanswered(&name);
+            self.udp_paths.record_missed_ping(&name);
         }
         if was_suspect {
             self.cancel_suspicion(&name);
@@ -221,7 +223,7 @@ impl Node {
     /// Resends the suspect message to a node that is not alive here but announces an already known
     /// incarnation. The node has restarted and may not know that it is suspected. Once told, it can
     /// refute.
-    pub(super) fn repeat_accusation(&mut self, now: Instant, name: &str) {
+    pub(super) fn resend_suspect(&mut self, now: Instant, name: &str) {
         let pause = self.config.gossip_interval * 5;
         let Some(entry) = self.table.find(name) else {
             return;
@@ -284,7 +286,12 @@ impl Node {
     }
 
     /// Handles a `suspect` message.
-    pub(super) fn suspect(&mut self, now: Instant, suspect: Accusation, source: AccusationSource) {
+    pub(super) fn handle_suspect(
+        &mut self,
+        now: Instant,
+        suspect: FailureReport,
+        source: ReportSource,
+    ) {
         if self.reject_irrefutable(suspect.incarnation, &suspect.node, source) {
             return;
         }
@@ -318,7 +325,8 @@ impl Node {
             members,
             self.config.probe_interval,
         );
-        let timeouts = timeouts.among(self.table.iter().filter(|entry| entry.is_live()));
+        let timeouts =
+            timeouts.capped_by_live_members(self.table.iter().filter(|entry| entry.is_live()));
         let Some(entry) = self.table.find_mut(&suspect.node) else {
             return;
         };
@@ -333,7 +341,7 @@ impl Node {
         let name = suspect.node.clone();
         self.announce(&name, Message::Suspect(suspect), source.into());
         let share = SUSPECT_PROBERS / self.table.len() as f64;
-        if source == AccusationSource::Peer && self.rng.random_bool(share.min(1.0)) {
+        if source == ReportSource::Peer && self.rng.random_bool(share.min(1.0)) {
             // Otherwise the local probe order reaches the suspect long after the first accuser's.
             self.probe_soon(now, name);
         }
@@ -352,7 +360,7 @@ impl Node {
     }
 
     /// Whether few enough members are unresponsive at once to declare one of them dead early.
-    fn are_few_silent(&self, now: Instant) -> bool {
+    fn are_few_unresponsive(&self, now: Instant) -> bool {
         let lately =
             |entry: &MemberEntry| now.saturating_duration_since(entry.state_change) < SILENT_WINDOW;
         let silent = self.table.iter().filter(|entry| match entry.state {
@@ -369,7 +377,7 @@ impl Node {
     }
 
     /// Handles a `dead` message: a declared death, or the leave message of a node.
-    pub(super) fn dead(&mut self, now: Instant, dead: Accusation, source: AccusationSource) {
+    pub(super) fn handle_dead(&mut self, now: Instant, dead: FailureReport, source: ReportSource) {
         if self.reject_irrefutable(dead.incarnation, &dead.node, source) {
             return;
         }
@@ -415,27 +423,22 @@ impl Node {
             source.into()
         };
         self.announce(&name, Message::Dead(dead), urgency);
-        self.note_departure(now, &member);
+        self.retry_seeds_after_leave(now, &member);
         self.events.push_back(Event::Left(member));
     }
 
     /// Whether to reject a peer's report about another node because it has the maximum incarnation
     /// and could never be refuted. Such reports from local probes are applied, but not gossiped.
-    fn reject_irrefutable(
-        &mut self,
-        incarnation: u32,
-        name: &str,
-        source: AccusationSource,
-    ) -> bool {
+    fn reject_irrefutable(&mut self, incarnation: u32, name: &str, source: ReportSource) -> bool {
         let refused =
-            incarnation == u32::MAX && name != self.config.name && source == AccusationSource::Peer;
+            incarnation == u32::MAX && name != self.config.name && source == ReportSource::Peer;
         self.counters.irrefutable_refused += u64::from(refused);
         refused
     }
 
     /// Handles the expiry of a suspicion.
     pub(super) fn suspicion_expired(&mut self, now: Instant, name: &str) {
-        let are_few = self.are_few_silent(now);
+        let are_few = self.are_few_unresponsive(now);
         let Some(entry) = self.table.find_mut(name) else {
             return;
         };
@@ -446,7 +449,7 @@ impl Node {
             && suspicion.is_early(now)
         {
             if !are_few {
-                return self.update_suspicion(name, Suspicion::mark_running);
+                return self.update_suspicion(name, Suspicion::mark_reachable);
             }
             self.counters.silent_deaths += 1;
         }
@@ -454,14 +457,14 @@ impl Node {
             .suspicion
             .as_ref()
             .is_none_or(|suspicion| suspicion.is_confirmed());
-        let dead = Accusation {
+        let dead = FailureReport {
             incarnation: entry.incarnation,
             node: name.to_owned(),
             from: self.config.name.clone(),
         };
         self.counters.deaths_declared += 1;
         self.counters.deaths_unconfirmed += u64::from(!confirmed);
-        self.dead(now, dead, AccusationSource::Local);
+        self.handle_dead(now, dead, ReportSource::Local);
     }
 
     /// Refutes a suspect or dead message by announcing a higher incarnation.

@@ -82,7 +82,7 @@ pub use self::config::{
 };
 pub use self::counters::Counters;
 pub use self::queue::Priority;
-pub use self::rejoin::Lost;
+pub use self::rejoin::LostMember;
 #[cfg(feature = "sim")]
 pub(crate) use self::sim_acquaint::{SharedRow, SharedTable};
 #[cfg(feature = "sim")]
@@ -90,14 +90,14 @@ pub use self::sim_inspect::TableRow;
 pub use self::subnet::{Subnet, SubnetError};
 pub use self::sync::MergeError;
 pub use self::table::Member;
-pub use self::udp::UdpClosed;
+pub use self::udp::TcpOnlyMember;
 
 use self::awareness::Awareness;
 use self::conflict::AddressConflict;
 use self::conflict_check::ConflictChecks;
 use self::gossip::EagerBroadcast;
 use self::lazy_push::LazyPush;
-use self::membership::AccusationSource;
+use self::membership::ReportSource;
 use self::neighbours::Neighbours;
 pub use self::probe::TcpOutcome;
 use self::probe::{Probe, RelayedPing};
@@ -106,7 +106,7 @@ use self::rejoin::Rejoin;
 use self::sync::push_pull_scale;
 use self::table::{MemberTable, RateLimits};
 use self::timers::{Timer, Timers};
-use crate::wire::message::{Accusation, Message, MessageRef, Ping};
+use crate::wire::message::{FailureReport, Message, MessageRef, Ping};
 use crate::wire::{ClusterFilter, PacketBuilder, WireError, read_packet};
 
 /// Limit on outstanding pings relayed for other members.
@@ -384,7 +384,7 @@ impl Node {
     // Inputs
 
     /// Advances the clock before an input that carries no time.
-    pub fn note_time(&mut self, now: Instant) {
+    pub fn advance_clock(&mut self, now: Instant) {
         self.clock = self.clock.max(now);
     }
 
@@ -396,7 +396,7 @@ impl Node {
         from: SocketAddr,
         datagram: &[u8],
     ) -> Vec<WireError> {
-        self.note_time(now);
+        self.advance_clock(now);
         if self.is_detached {
             return Vec::new();
         }
@@ -414,7 +414,7 @@ impl Node {
                 }
             }
             if is_outsider {
-                self.answer_outsider(from, &message);
+                self.respond_to_outsider(from, &message);
             } else {
                 self.handle_message(now, from, message);
             }
@@ -432,9 +432,9 @@ impl Node {
             Message::Ack(ack) => self.handle_ack(now, from, &ack),
             Message::Nack(nack) => self.handle_nack(nack),
             Message::Suspect(suspect) => {
-                self.suspect(now, suspect.into_owned(), AccusationSource::Peer);
+                self.handle_suspect(now, suspect.into_owned(), ReportSource::Peer);
             }
-            Message::Alive(alive) => self.alive(now, alive.into_owned()),
+            Message::Alive(alive) => self.handle_alive(now, alive.into_owned()),
             Message::Dead(dead) => self.handle_reported_death(now, dead.into_owned()),
             Message::User(content) => self.deliver(now, from, content),
         }
@@ -443,11 +443,11 @@ impl Node {
     /// Fires due timers. The caller must first deliver every datagram and stream message that it
     /// has already received, because after a stall these may include refutations.
     pub fn handle_timeout(&mut self, now: Instant) {
-        self.note_time(now);
-        if let Some(due) = self.timers.next_but(&Timer::Gossip) {
+        self.advance_clock(now);
+        if let Some(due) = self.timers.next_except(&Timer::Gossip) {
             let late = now.saturating_duration_since(due);
             if late > self.config.probe_interval.max(Duration::from_secs(1)) {
-                self.recover_from_pause(now, late);
+                self.recover_from_stall(now, late);
             }
         }
         while let Some((timer, due)) = self.timers.pop_due(now) {
@@ -474,7 +474,7 @@ impl Node {
             Timer::RelayNack(seq_no) => self.relay_nack(seq_no),
             Timer::RelayExpiry(seq_no) => self.relay_expired(seq_no),
             Timer::Suspicion(name) => self.suspicion_expired(now, &name),
-            Timer::Reminder(name) => self.remind(now, name),
+            Timer::Reminder(name) => self.send_reminder(now, name),
             Timer::Gossip => {
                 self.gossip_phase = due;
                 if self.gossip(now) {
@@ -492,7 +492,7 @@ impl Node {
             }
             Timer::Exchange(name) => self.exchange_for_gossip(now, &name),
             Timer::Rejoin => self.rejoin_tick(now),
-            Timer::Founding => self.try_founding(now),
+            Timer::Founding => self.try_create_cluster_id(now),
             Timer::ClusterChoice => self.choose_cluster(now),
             Timer::JoinSeeds => self.join_missing_seeds(),
         }
@@ -536,7 +536,7 @@ impl Node {
     /// Recovers after the process was stopped or starved of CPU. Responses may still be unread, so
     /// the running probe is abandoned, and suspicion timeouts are extended by the lost time, up to
     /// a limit.
-    fn recover_from_pause(&mut self, now: Instant, late: Duration) {
+    fn recover_from_stall(&mut self, now: Instant, late: Duration) {
         self.counters.late_wakeups += 1;
         if self.probe.is_some() {
             self.abandon_probe();
@@ -558,14 +558,14 @@ impl Node {
     /// cannot be undone. Keep driving the node until [`Node::leave_pending`] is false or a timeout
     /// of the caller expires.
     pub fn leave(&mut self, now: Instant) {
-        self.note_time(now);
+        self.advance_clock(now);
         if self.leaving {
             return;
         }
         self.leaving = true;
-        let leave_message = Accusation::leave(&self.config.name, self.incarnation);
+        let leave_message = FailureReport::leave(&self.config.name, self.incarnation);
         let encoded = self.encode(&Message::Dead(leave_message.clone()));
-        self.dead(now, leave_message, AccusationSource::Local);
+        self.handle_dead(now, leave_message, ReportSource::Local);
         for target in self.sample_live(LEAVE_TARGETS_MAX) {
             self.send(target.to, std::slice::from_ref(&encoded), target.crc);
         }
@@ -645,7 +645,7 @@ impl Node {
     }
 
     /// Returns the live node at an address, or else a dead or left node that had it.
-    pub fn known_at(&self, addr: SocketAddr) -> Option<Member> {
+    pub fn last_member_at(&self, addr: SocketAddr) -> Option<Member> {
         self.member_at(addr).or_else(|| {
             let mut entries = self.table.iter();
             let at = entries.find(|entry| entry.addr() == addr);

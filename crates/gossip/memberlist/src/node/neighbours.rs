@@ -79,7 +79,7 @@ impl Node {
             && self.timers.is_armed(&Timer::NeighbourProbe)
             && (self.table.find(&name)).is_some_and(|entry| entry.addr() == from);
         if is_heartbeat {
-            self.note_answer(now, &name);
+            self.record_ack(now, &name);
             let patience = self.config.probe_interval.mul_f64(HEARTBEAT_LATE_AFTER);
             self.timers.arm(Timer::NeighbourProbe, now + patience);
         }

@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::membership::AccusationSource;
+use super::membership::ReportSource;
 use super::suspicion::Suspicion;
 use super::table::MemberEntry;
 use super::timers::Timer;
 use super::{Node, RELAYS_MAX, StreamRequest};
 use crate::wire::message::{
-    Accusation, Ack, IndirectPing, Message, Nack, NodeState, Ping, RawIp, Source, socket_addr,
+    Ack, FailureReport, IndirectPing, Message, Nack, NodeState, Ping, RawIp, Source, socket_addr,
 };
 
 /// Lowest protocol version that supports TCP pings.
@@ -35,14 +35,14 @@ const DIRECT_PINGS: u32 = 5;
 /// Maximum number of suspects that get reminders (repeated suspect messages) at once. If more are
 /// unreachable, the failure is local or widespread. The limit also bounds the datagrams that a
 /// table full of forged members can trigger.
-const REMINDED_MAX: usize = 4;
+const REMINDED_SUSPECTS_MAX: usize = 4;
 /// How long reminders continue after a member is declared dead. A member that returns later may not
 /// learn of its death until the next state exchange, as its own pings are acknowledged. An outage
 /// of 8 s ends about 5 s after the death.
-const DEAD_REMINDED_FOR: Duration = Duration::from_secs(10);
+const DEAD_REMINDER_DURATION: Duration = Duration::from_secs(10);
 /// Reminders per probe interval while testing whether a host is unresponsive. Each makes a new
 /// connection attempt, since TCP retransmits a lost SYN only after a second.
-const SILENCE_TESTS: u32 = 5;
+const TCP_RETRIES_PER_INTERVAL: u32 = 5;
 
 /// Maximum number of members queued for an extra probe.
 const PROBE_NEXT_MAX: usize = 4;
@@ -63,7 +63,7 @@ pub(super) struct Probe {
     nacks_expected: u32,
     nacks: u32,
     tcp: TcpPing,
-    out_of_turn: bool,
+    is_extra: bool,
 }
 
 /// Progress of the TCP ping of a round.
@@ -126,16 +126,16 @@ impl Node {
             return;
         }
         if self.probe.is_none() {
-            self.probe_out_of_turn(now, target);
+            self.start_extra_probe(now, target);
         } else if self.probe_next.len() < PROBE_NEXT_MAX && !self.probe_next.contains(&target) {
             self.probe_next.push_back(target);
         }
     }
 
-    fn probe_out_of_turn(&mut self, now: Instant, target: String) {
+    fn start_extra_probe(&mut self, now: Instant, target: String) {
         self.start_probe(now, target);
         if let Some(probe) = &mut self.probe {
-            probe.out_of_turn = true;
+            probe.is_extra = true;
         }
     }
 
@@ -172,7 +172,7 @@ impl Node {
             nacks_expected: 0,
             nacks: 0,
             tcp: TcpPing::NotSent,
-            out_of_turn: false,
+            is_extra: false,
         });
         self.arm_ping_retry(now);
         if state == NodeState::Alive {
@@ -233,7 +233,7 @@ impl Node {
     /// Handles a datagram that could not be sent. If it was the ping of the current round, indirect
     /// probes start at once instead of after the timeout for the ack.
     pub fn handle_send_error(&mut self, now: Instant, to: SocketAddr) {
-        self.note_time(now);
+        self.advance_clock(now);
         if let Some(probe) = &mut self.probe
             && probe.addr == to
             && !probe.indirect
@@ -294,7 +294,7 @@ impl Node {
     /// and uses this result only at its end.
     pub fn handle_tcp_ping(&mut self, seq_no: u32, outcome: TcpOutcome) {
         if let Some(name) = self.tested_suspect(seq_no) {
-            self.update_suspicion(&name, Suspicion::mark_running);
+            self.update_suspicion(&name, Suspicion::mark_reachable);
         } else if let Some(probe) = &mut self.probe
             && probe.seq_no == seq_no
         {
@@ -303,9 +303,9 @@ impl Node {
                 TcpOutcome::Answered => TcpPing::Answered,
             };
             let target = probe.target.clone();
-            self.update_suspicion(&target, Suspicion::mark_running);
+            self.update_suspicion(&target, Suspicion::mark_reachable);
             if outcome == TcpOutcome::Answered {
-                self.note_answer(self.clock, &target);
+                self.record_ack(self.clock, &target);
             }
             if outcome == TcpOutcome::Answered && self.is_udp_closed(&target) {
                 // End the round now: a UDP ack would have arrived earlier.
@@ -316,7 +316,7 @@ impl Node {
                 .relay_only_ack
                 .take_if(|(relayed, ..)| *relayed == seq_no)
         {
-            self.handle_tcp_only_answer(self.clock, name, addr);
+            self.handle_tcp_only_ack(self.clock, name, addr);
         } else if outcome == TcpOutcome::Answered && !self.handle_rejoin_ack(seq_no) {
             self.handle_conflict_ack(seq_no);
         }
@@ -332,8 +332,8 @@ impl Node {
         if probe.tcp == TcpPing::Answered {
             self.counters.probes_answered_by_tcp_only += 1;
             self.awareness.apply(-1);
-            self.handle_tcp_only_answer(now, probe.target, probe.addr);
-        } else if probe.out_of_turn && probe.tcp != TcpPing::Silent {
+            self.handle_tcp_only_ack(now, probe.target, probe.addr);
+        } else if probe.is_extra && probe.tcp != TcpPing::Silent {
             self.counters.probes_failed += 1;
         } else {
             self.counters.probes_failed += 1;
@@ -342,20 +342,22 @@ impl Node {
                 expected => expected.saturating_sub(probe.nacks) as i32,
             };
             self.awareness.apply(delta);
-            let suspect = Accusation {
+            let suspect = FailureReport {
                 incarnation: probe.incarnation,
                 node: probe.target.clone(),
                 from: self.config.name.clone(),
             };
-            self.suspect(now, suspect, AccusationSource::Local);
+            self.handle_suspect(now, suspect, ReportSource::Local);
             self.update_suspicion(&probe.target, |suspicion| match probe.tcp {
-                TcpPing::Silent if !probe.send_failed => suspicion.mark_silent(now, probe.seq_no),
-                TcpPing::Reached => suspicion.mark_running(),
+                TcpPing::Silent if !probe.send_failed => {
+                    suspicion.mark_unresponsive(now, probe.seq_no);
+                }
+                TcpPing::Reached => suspicion.mark_reachable(),
                 _ => {}
             });
             self.arm_reminder(now, probe.target);
         }
-        self.resume_probing(now, probe.out_of_turn);
+        self.resume_probing(now, probe.is_extra);
     }
 
     /// Arms the next reminder, a repeated suspect message, for a suspect. Only the suspect can
@@ -364,25 +366,25 @@ impl Node {
     /// is cleared. An outage shorter than the suspicion timeout then causes no false death, and
     /// after a slightly longer one the member is back at once.
     fn arm_reminder(&mut self, now: Instant, name: String) {
-        let has_room = self.reminded().count() < REMINDED_MAX;
+        let has_room = self.reminded_suspects().count() < REMINDED_SUSPECTS_MAX;
         let entry = self.table.find(&name);
         let Some(entry) = entry.filter(|entry| has_room && may_refute(entry, now)) else {
             return;
         };
-        let pause = match silence_test(entry, now) {
-            Some(_) => self.config.probe_interval / SILENCE_TESTS,
+        let pause = match tcp_retry_seq_no(entry, now) {
+            Some(_) => self.config.probe_interval / TCP_RETRIES_PER_INTERVAL,
             None => self.config.probe_interval,
         };
         self.timers.arm(Timer::Reminder(name), now + pause);
     }
 
-    pub(super) fn remind(&mut self, now: Instant, name: String) {
+    pub(super) fn send_reminder(&mut self, now: Instant, name: String) {
         let entry = self.table.find(&name);
         let Some(entry) = entry.filter(|entry| may_refute(entry, now)) else {
             return;
         };
         let to = entry.addr();
-        if let Some(seq_no) = silence_test(entry, now) {
+        if let Some(seq_no) = tcp_retry_seq_no(entry, now) {
             self.requests.push_back(StreamRequest::Ping {
                 to,
                 ping: Ping::new(seq_no, name.clone()),
@@ -395,7 +397,7 @@ impl Node {
         self.arm_reminder(now, name);
     }
 
-    fn reminded(&self) -> impl Iterator<Item = &String> {
+    fn reminded_suspects(&self) -> impl Iterator<Item = &String> {
         self.timers.iter().filter_map(|(_, timer)| match timer {
             Timer::Reminder(name) => Some(name),
             _ => None,
@@ -406,18 +408,18 @@ impl Node {
     fn tested_suspect(&self, seq_no: u32) -> Option<String> {
         let is_tested = |name: &&String| {
             let entry = self.table.find(name);
-            entry.is_some_and(|entry| silence_test(entry, self.clock) == Some(seq_no))
+            entry.is_some_and(|entry| tcp_retry_seq_no(entry, self.clock) == Some(seq_no))
         };
-        self.reminded().find(is_tested).cloned()
+        self.reminded_suspects().find(is_tested).cloned()
     }
 
     /// Records that a member has responded. Only acks count, because they respond to a ping by
     /// name; other datagrams may come from a new owner of the address.
-    pub(super) fn note_answer(&mut self, now: Instant, name: &str) {
+    pub(super) fn record_ack(&mut self, now: Instant, name: &str) {
         let Some(entry) = self.table.find_mut(name) else {
             return;
         };
-        entry.last_answer = Some(now);
+        entry.last_ack = Some(now);
         // The member list exposes this time only for members that are not alive.
         if entry.state != NodeState::Alive {
             self.members_version += 1;
@@ -438,7 +440,7 @@ impl Node {
         while self.probe.is_none()
             && let Some(target) = self.probe_next.pop_front()
         {
-            self.probe_out_of_turn(now, target);
+            self.start_extra_probe(now, target);
         }
         if self.probe.is_none() && std::mem::take(&mut self.probe_tick_pending) {
             self.probe_tick(now);
@@ -467,23 +469,23 @@ impl Node {
         }
         if let Some(probe) = self.probe.take_if(|probe| probe.seq_no == ack.seq_no) {
             self.cancel_probe_timers();
-            self.note_answer(now, &probe.target);
+            self.record_ack(now, &probe.target);
             if !probe.send_failed {
                 self.awareness.apply(-1);
             }
             if from == probe.addr {
                 self.udp_paths.clear(&probe.target);
             } else if probe.tcp == TcpPing::Answered {
-                self.handle_tcp_only_answer(now, probe.target.clone(), probe.addr);
+                self.handle_tcp_only_ack(now, probe.target.clone(), probe.addr);
             } else {
                 if probe.indirect {
-                    self.udp_paths.note_unanswered(&probe.target);
+                    self.udp_paths.record_missed_ping(&probe.target);
                 }
                 self.relay_only_ack = Some((probe.seq_no, probe.target.clone(), probe.addr));
             }
             self.counters.probes_succeeded += 1;
             self.count_probe_time(&probe, now);
-            self.resume_probing(now, probe.out_of_turn);
+            self.resume_probing(now, probe.is_extra);
         } else if let Some(relay) = self.relays.remove(&ack.seq_no) {
             self.timers.cancel(&Timer::RelayNack(ack.seq_no));
             self.timers.cancel(&Timer::RelayExpiry(ack.seq_no));
@@ -624,12 +626,14 @@ impl Node {
 fn may_refute(entry: &MemberEntry, now: Instant) -> bool {
     let is_accused = match entry.state {
         NodeState::Suspect => true,
-        NodeState::Dead => now.saturating_duration_since(entry.state_change) < DEAD_REMINDED_FOR,
+        NodeState::Dead => {
+            now.saturating_duration_since(entry.state_change) < DEAD_REMINDER_DURATION
+        }
         NodeState::Alive | NodeState::Left => false,
     };
     is_accused && entry.incarnation < u32::MAX
 }
 
-fn silence_test(entry: &MemberEntry, now: Instant) -> Option<u32> {
-    entry.suspicion.as_ref()?.silence_test(now)
+fn tcp_retry_seq_no(entry: &MemberEntry, now: Instant) -> Option<u32> {
+    entry.suspicion.as_ref()?.tcp_retry_seq_no(now)
 }

@@ -37,10 +37,10 @@ pub struct Priority {
 
 /// Priority class: transmit count, the source's round-robin slot, and `true` for non-urgent
 /// entries. The lowest class is sent first.
-type Class = (u32, u32, bool);
+type PriorityClass = (u32, u32, bool);
 
 /// Within a class the longest entry comes first, then the newest.
-type Rank = (Class, Reverse<usize>, Reverse<u64>);
+type Rank = (PriorityClass, Reverse<usize>, Reverse<u64>);
 
 /// Limit on classes searched for an entry that fits into the remaining bytes.
 const CLASSES_TRIED_MAX: usize = 32;
@@ -123,7 +123,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
         self.insert(entry, (0, turn, !priority.urgent));
     }
 
-    fn insert(&mut self, entry: QueuedBroadcast<K>, class: Class) {
+    fn insert(&mut self, entry: QueuedBroadcast<K>, class: PriorityClass) {
         let rank = (class, Reverse(entry.bytes.len()), Reverse(self.next_id));
         self.next_id += 1;
         self.bytes += entry.bytes.len();
@@ -136,12 +136,12 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
             && let Some(entry) = self.entries.remove(&rank)
         {
             self.bytes -= entry.bytes.len();
-            self.leave_source(&entry, rank.0);
+            self.decrement_source_count(&entry, rank.0);
         }
     }
 
     /// Decrements a source's entry count after one of its entries was removed.
-    fn leave_source(&mut self, entry: &QueuedBroadcast<K>, (_, _, late): Class) {
+    fn decrement_source_count(&mut self, entry: &QueuedBroadcast<K>, (_, _, late): PriorityClass) {
         let Some(source) = &entry.source else { return };
         if let Some(counts) = self.sources.get_mut(source) {
             let count = &mut counts[usize::from(late)];
@@ -279,7 +279,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
             self.entries.insert(rank, entry);
         } else {
             self.ranks.remove(&entry.key);
-            self.leave_source(&entry, rank.0);
+            self.decrement_source_count(&entry, rank.0);
         }
     }
 

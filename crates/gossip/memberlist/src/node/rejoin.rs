@@ -43,7 +43,7 @@ const LIVE_TTL: Duration = Duration::from_secs(600);
 
 /// A lost member that may be found again.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Lost {
+pub struct LostMember {
     /// The member's name. Only a node with this name is accepted at the address.
     pub name: String,
     /// Its last address.
@@ -141,7 +141,7 @@ enum RejoinCandidate {
 impl Node {
     /// Adds addresses at which the cluster may be found again. To join now, also exchange states with each.
     pub fn add_seeds(&mut self, now: Instant, seeds: &[SocketAddr]) {
-        self.note_time(now);
+        self.advance_clock(now);
         for seed in seeds {
             if self.rejoin.seeds.len() < SEEDS_MAX {
                 self.rejoin.seeds.entry(*seed).or_default();
@@ -165,9 +165,9 @@ impl Node {
 
     /// Adds members of an earlier run, which are contacted like those that fail from now on. If no
     /// other member is known, the first of them are contacted at once.
-    pub fn add_lost(&mut self, now: Instant, lost: Vec<Lost>) {
-        self.note_time(now);
-        for Lost {
+    pub fn add_lost(&mut self, now: Instant, lost: Vec<LostMember>) {
+        self.advance_clock(now);
+        for LostMember {
             name,
             addr,
             failed,
@@ -188,7 +188,7 @@ impl Node {
         }
         if !self.rejoin.failed.is_empty() && !self.config.rejoin_interval.is_zero() {
             if self.live_peers_len() == 0 {
-                self.timers.arm_by(Timer::Rejoin, now);
+                self.timers.arm_no_later_than(Timer::Rejoin, now);
             } else {
                 self.arm_rejoin(now);
             }
@@ -196,10 +196,10 @@ impl Node {
     }
 
     /// Lost members, ordered by name.
-    pub fn lost(&self, now: Instant) -> Vec<Lost> {
+    pub fn lost_members(&self, now: Instant) -> Vec<LostMember> {
         let reaped = self.rejoin.failed.iter().map(|(name, member)| {
             let left = member.until.saturating_duration_since(now);
-            Lost {
+            LostMember {
                 name: name.clone(),
                 addr: member.addr,
                 failed: (!member.was_live).then(|| FAILED_TTL.saturating_sub(left)),
@@ -209,13 +209,13 @@ impl Node {
         let us = &self.config.name;
         let gone = self.table.iter();
         let gone = gone.filter(|entry| !entry.is_live() && entry.name != *us);
-        let gone = gone.map(|entry| Lost {
+        let gone = gone.map(|entry| LostMember {
             name: entry.name.clone(),
             addr: entry.addr(),
             failed: Some(now.saturating_duration_since(entry.state_change)),
             has_left: entry.state == NodeState::Left,
         });
-        let mut lost: Vec<Lost> = reaped.chain(gone).collect();
+        let mut lost: Vec<LostMember> = reaped.chain(gone).collect();
         lost.sort_by(|a, b| a.name.cmp(&b.name));
         lost
     }
@@ -257,7 +257,7 @@ impl Node {
         };
         let jitter = self.rng.random_range(0.8..=1.2);
         self.timers
-            .arm_by(Timer::Rejoin, now + pause.mul_f64(jitter));
+            .arm_no_later_than(Timer::Rejoin, now + pause.mul_f64(jitter));
     }
 
     pub(super) fn rejoin_tick(&mut self, now: Instant) {

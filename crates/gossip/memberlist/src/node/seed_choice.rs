@@ -22,7 +22,7 @@ use crate::wire::message::{Alive, NodeState, PushNode, socket_addr};
 
 /// Time for the other seeds to reply. Up to twice as much is added at random, so that two nodes that are each other's
 /// seeds do not swap their clusters.
-const CHOICE_DELAY: Duration = Duration::from_millis(400);
+const CLUSTER_SELECTION_DELAY: Duration = Duration::from_millis(400);
 /// Maximum age of a seed's reply that can still cause a move to its cluster.
 const REPLY_TTL: Duration = Duration::from_secs(3);
 
@@ -41,7 +41,7 @@ pub(super) struct Seed {
 
 /// Counts the seeds that belong to one cluster.
 #[derive(Debug, Default)]
-struct Votes {
+struct SeedVotes {
     /// Number of seeds with the same seed list as this node. `others` counts the rest.
     alike: usize,
     others: usize,
@@ -76,7 +76,7 @@ impl Node {
     }
 
     /// Records the reply from an address, if it is a seed's.
-    pub(super) fn note_seed_reply(
+    pub(super) fn record_seed_reply(
         &mut self,
         now: Instant,
         from: SocketAddr,
@@ -92,15 +92,16 @@ impl Node {
         seed.seeds = theirs.map(|theirs| theirs.seeds);
         seed.elsewhere = other.map(|cluster| (cluster, now));
         if other.is_some() {
-            let delay = CHOICE_DELAY + self.random_within(2 * CHOICE_DELAY);
-            self.timers.arm_by(Timer::ClusterChoice, now + delay);
+            let delay = CLUSTER_SELECTION_DELAY + self.random_within(2 * CLUSTER_SELECTION_DELAY);
+            self.timers
+                .arm_no_later_than(Timer::ClusterChoice, now + delay);
         } else {
             seed.seeds_as_member = seed.seeds_as_member.or(seed.seeds);
         }
     }
 
     /// Records a new member, if it is a seed.
-    pub(super) fn note_arrival(&mut self, alive: &Alive) {
+    pub(super) fn record_seed_join(&mut self, alive: &Alive) {
         let seeds = self.membership_in(&alive.meta).map(|theirs| theirs.seeds);
         if let Some(seed) = self
             .rejoin
@@ -112,9 +113,10 @@ impl Node {
     }
 
     /// Contacts the missing seeds after a member has left: it may be one of them, or have followed one.
-    pub(super) fn note_departure(&mut self, now: Instant, member: &Member) {
+    pub(super) fn retry_seeds_after_leave(&mut self, now: Instant, member: &Member) {
         if member.state == NodeState::Left && self.membership_in(&member.meta).is_some() {
-            self.timers.arm_by(Timer::JoinSeeds, now + CHOICE_DELAY);
+            self.timers
+                .arm_no_later_than(Timer::JoinSeeds, now + CLUSTER_SELECTION_DELAY);
         }
     }
 
@@ -123,7 +125,7 @@ impl Node {
         let (Some(own), Some(present)) = (self.identity.own, self.cluster()) else {
             return;
         };
-        let mut clusters = BTreeMap::<ClusterId, Votes>::new();
+        let mut clusters = BTreeMap::<ClusterId, SeedVotes>::new();
         for (address, seed) in &self.rejoin.seeds {
             let entry = self.seed_entry(*address, seed);
             let (cluster, seeds, is_eligible) = match (
@@ -156,14 +158,19 @@ impl Node {
         if let Some((cluster, _)) =
             elected.filter(|(cluster, _)| *cluster != present && !self.leaving)
         {
-            self.move_to(now, cluster);
+            self.move_to_cluster(now, cluster);
         }
     }
 
     /// Moves this node back to a larger cluster whose only seed it is. This happens when the node
     /// lost its state and created a new cluster before the old one found it. Otherwise all
     /// `members` would have to move instead.
-    pub(super) fn yield_to_followers(&mut self, now: Instant, joiner: Membership, members: usize) {
+    pub(super) fn rejoin_larger_cluster(
+        &mut self,
+        now: Instant,
+        joiner: Membership,
+        members: usize,
+    ) {
         let own_address = SocketAddr::new(self.config.advertise, self.config.port());
         if let (Some(own), Some(theirs)) = (self.identity.own, joiner.cluster)
             && own.cluster.is_some_and(|ours| ours != theirs)
@@ -172,7 +179,7 @@ impl Node {
             && self.is_forming(now)
             && members > self.live_peers_len() + 1
         {
-            self.move_to(now, theirs);
+            self.move_to_cluster(now, theirs);
         }
     }
 }

@@ -33,7 +33,7 @@ impl SharedRow {
         ROW_OVERHEAD_BYTES + self.announcement.name.len() + self.announcement.meta.len()
     }
 
-    fn row(&self) -> u64 {
+    fn row_hash(&self) -> u64 {
         digest::row_hash(self.announcement.hash, self.incarnation, self.state)
     }
 
@@ -52,7 +52,7 @@ impl SharedRow {
         MemberEntry {
             announcement: self.announcement.clone(),
             state_change: died.unwrap_or(now),
-            last_answer: None,
+            last_ack: None,
             suspicion: None,
             incarnation: self.incarnation,
             state: self.state,
@@ -76,7 +76,7 @@ impl SharedTable {
         let live = rows
             .iter()
             .filter(|row| matches!(row.state, NodeState::Alive | NodeState::Suspect));
-        let digest = live.map(SharedRow::row).fold(0, u64::wrapping_add);
+        let digest = live.map(SharedRow::row_hash).fold(0, u64::wrapping_add);
         Self {
             rows,
             name_index,
@@ -84,13 +84,13 @@ impl SharedTable {
         }
     }
 
-    fn place(&self, name: &str) -> Option<usize> {
+    fn position(&self, name: &str) -> Option<usize> {
         self.name_index
             .find(name, |at| self.rows[at].announcement.name.as_str())
     }
 
     fn find(&self, name: &str) -> Option<&SharedRow> {
-        self.place(name).map(|at| &self.rows[at])
+        self.position(name).map(|at| &self.rows[at])
     }
 }
 
@@ -121,16 +121,18 @@ impl Node {
 
     /// Adds all rows with unknown names. Neither peers nor the application are notified, and
     /// pending announcements of the local node are dropped as if they had been sent.
-    pub(crate) fn acquaint(&mut self, now: Instant, others: &SharedTable) {
-        self.note_time(now);
+    pub(crate) fn prefill_table(&mut self, now: Instant, others: &SharedTable) {
+        self.advance_clock(now);
         self.members_version += 1;
         match others.find(&self.config.name) {
             Some(ours) if self.table.len() == 1 => {
                 let rows = others.rows.iter().map(|other| other.entry(now));
                 let mut entries: Vec<MemberEntry> = rows.collect();
-                let same = self.own_row().is_some_and(|own| own.row() == ours.row());
+                let same = self
+                    .own_row()
+                    .is_some_and(|own| own.row_hash() == ours.row_hash());
                 if let Some(us) = self.table.find_mut(&self.config.name)
-                    && let Some(place) = others.place(&self.config.name)
+                    && let Some(place) = others.position(&self.config.name)
                 {
                     std::mem::swap(us, &mut entries[place]);
                 }
@@ -166,7 +168,7 @@ impl Node {
         state: Bytes,
         join: bool,
     ) {
-        self.note_time(now);
+        self.advance_clock(now);
         self.counters.merges += 1;
         for row in rows {
             let name = &row.announcement.name;

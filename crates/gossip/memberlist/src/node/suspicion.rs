@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 /// Minimum suspicion timeout for an unresponsive host, in probe intervals. Longer than the probe
 /// round in which other members confirm the suspicion. The next probe begins within one interval
 /// and takes another, so all members know of the death within four.
-const SILENT_WAIT: f64 = 1.9;
+const UNRESPONSIVE_TIMEOUT_INTERVALS: f64 = 1.9;
 
 /// Shortest and longest timeout, and the number of confirmations between them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,7 +44,9 @@ impl SuspicionTimeouts {
         // With too few other members to confirm, waiting for them is pointless.
         let enough = members.saturating_sub(2) >= confirmations_max as usize;
         Self {
-            silent: probe_interval.mul_f64(SILENT_WAIT).min(min),
+            silent: probe_interval
+                .mul_f64(UNRESPONSIVE_TIMEOUT_INTERVALS)
+                .min(min),
             min,
             max: min.saturating_mul(max_mult),
             confirmations_max: if enough { confirmations_max } else { 0 },
@@ -54,7 +56,7 @@ impl SuspicionTimeouts {
 
     /// Caps `witnesses` at the number of `live` members other than the suspect and its first
     /// accuser.
-    pub(super) fn among(self, live: impl Iterator) -> Self {
+    pub(super) fn capped_by_live_members(self, live: impl Iterator) -> Self {
         let witnesses = live.skip(2).take(self.witnesses as usize).count() as u32;
         Self { witnesses, ..self }
     }
@@ -74,7 +76,7 @@ impl SuspicionTimeouts {
 
 /// Result of this node's TCP connection attempts to a suspect's host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Host {
+enum HostReachability {
     Untested,
     /// The host has not responded since the end of the probe round with this sequence number. Later
     /// attempts reuse the number.
@@ -96,7 +98,7 @@ pub(super) struct Suspicion {
     /// The first accuser and the confirming ones, up to the wanted number of confirmations.
     accusers: BTreeSet<String>,
     confirmations: u32,
-    host: Host,
+    host: HostReachability,
     /// The earlier deadline of a silent host after enough confirmations.
     early_deadline: Option<Instant>,
 }
@@ -114,7 +116,7 @@ impl Suspicion {
             deadline: now + wait,
             accusers: BTreeSet::from([accuser.to_owned()]),
             confirmations: 0,
-            host: Host::Untested,
+            host: HostReachability::Untested,
             early_deadline: None,
         }
     }
@@ -126,24 +128,26 @@ impl Suspicion {
 
     /// Records that a local probe found the host unresponsive: it did not even refuse the TCP
     /// connection, as it would if only its agent had exited.
-    pub(super) fn mark_silent(&mut self, now: Instant, seq_no: u32) {
-        if self.host == Host::Untested {
-            self.host = Host::Silent { since: now, seq_no };
+    pub(super) fn mark_unresponsive(&mut self, now: Instant, seq_no: u32) {
+        if self.host == HostReachability::Untested {
+            self.host = HostReachability::Silent { since: now, seq_no };
             self.update_early_deadline(now);
         }
     }
 
     /// Returns the sequence number for further TCP pings while an unresponsive host still has time
     /// to respond; otherwise `None`.
-    pub(super) fn silence_test(&self, now: Instant) -> Option<u32> {
+    pub(super) fn tcp_retry_seq_no(&self, now: Instant) -> Option<u32> {
         match self.host {
-            Host::Silent { since, seq_no } if now < since + self.timeouts.silent => Some(seq_no),
+            HostReachability::Silent { since, seq_no } if now < since + self.timeouts.silent => {
+                Some(seq_no)
+            }
             _ => None,
         }
     }
 
     fn update_early_deadline(&mut self, now: Instant) {
-        if let Host::Silent { since, .. } = self.host
+        if let HostReachability::Silent { since, .. } = self.host
             && self.confirmations >= self.timeouts.witnesses
             && self.early_deadline.is_none()
         {
@@ -157,8 +161,8 @@ impl Suspicion {
     }
 
     /// Records that the host is up, so the suspect has until the regular deadline.
-    pub(super) fn mark_running(&mut self) {
-        self.host = Host::Running;
+    pub(super) fn mark_reachable(&mut self) {
+        self.host = HostReachability::Running;
         self.early_deadline = None;
     }
 
@@ -193,7 +197,7 @@ impl Suspicion {
         self.started += by;
         self.deadline += by;
         self.early_deadline = self.early_deadline.map(|at| at + by);
-        if let Host::Silent { since, .. } = &mut self.host {
+        if let HostReachability::Silent { since, .. } = &mut self.host {
             *since += by;
         }
     }
@@ -296,14 +300,14 @@ mod tests {
     fn silent_host_with_enough_accusers_has_a_short_timeout() {
         let now = Instant::now();
         let mut suspicion = Suspicion::new(SuspicionTimeouts::new(5, 6, 30, SECOND), "a", now);
-        suspicion.mark_silent(now, 1);
+        suspicion.mark_unresponsive(now, 1);
         assert!(suspicion.confirm("b", now) && suspicion.confirm("c", now));
         assert!(suspicion.deadline() > now + SECOND * 7, "two are too few");
         assert!(suspicion.confirm("d", now));
         assert_eq!(suspicion.deadline(), now + SILENT);
         assert!(suspicion.is_early(now + SECOND * 3));
-        suspicion.mark_running();
-        suspicion.mark_silent(now, 2);
+        suspicion.mark_reachable();
+        suspicion.mark_unresponsive(now, 2);
         assert_eq!(suspicion.deadline(), now + Duration::from_millis(7385));
     }
 
@@ -312,9 +316,10 @@ mod tests {
         let now = Instant::now();
         // The table of five has dead members.
         for (members, live) in [(2, 2), (3, 3), (4, 4), (5, 3)] {
-            let timeouts = SuspicionTimeouts::new(5, 6, members, SECOND).among(0..live);
+            let timeouts =
+                SuspicionTimeouts::new(5, 6, members, SECOND).capped_by_live_members(0..live);
             let mut suspicion = Suspicion::new(timeouts, "a", now);
-            suspicion.mark_silent(now, 1);
+            suspicion.mark_unresponsive(now, 1);
             for accuser in &["b", "c"][..live - 2] {
                 assert!(suspicion.deadline() >= now + SECOND * 5, "{live}");
                 assert!(suspicion.confirm(accuser, now));
@@ -326,7 +331,7 @@ mod tests {
     #[test]
     fn tiny_cluster_uses_the_shortest_timeout() {
         let now = Instant::now();
-        let timeouts = SuspicionTimeouts::new(5, 6, 3, SECOND).among(0..3);
+        let timeouts = SuspicionTimeouts::new(5, 6, 3, SECOND).capped_by_live_members(0..3);
         let mut suspicion = Suspicion::new(timeouts, "a", now);
         assert_eq!(suspicion.deadline(), now + SECOND * 5);
         assert!(suspicion.confirm("b", now) && !suspicion.confirm("c", now));

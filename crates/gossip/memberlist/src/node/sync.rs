@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use super::detachment::alive_of;
-use super::membership::{AccusationSource, Urgency};
+use super::detachment::alive_from_row;
+use super::membership::{ReportSource, Urgency};
 use super::timers::Timer;
 use super::{Event, Node, Profile, StreamRequest};
-use crate::wire::message::{Accusation, NodeState, PushNode, PushPull, Versions, socket_addr};
+use crate::wire::message::{FailureReport, NodeState, PushNode, PushPull, Versions, socket_addr};
 
 /// Table size up to which every member exchanges states once per interval.
 const PUSH_PULL_SCALE_FROM: usize = 32;
@@ -36,16 +36,16 @@ impl Node {
     /// Returns the local state for an exchange. Take it before merging the peer's state: a
     /// restarted node learns from its stale entry here that it must refute.
     pub fn push_pull(&self, join: bool) -> PushPull {
-        self.push_pull_in(join, self.config.profile)
+        self.push_pull_for_profile(join, self.config.profile)
     }
 
     /// Like [`Node::push_pull`], for a detached peer that copies the table. Keeps the state *left*,
     /// since that peer has no other way to tell a leave from a death.
     pub fn table_for_copy(&self) -> PushPull {
-        self.push_pull_in(false, Profile::HashiCorp)
+        self.push_pull_for_profile(false, Profile::HashiCorp)
     }
 
-    fn push_pull_in(&self, join: bool, profile: Profile) -> PushPull {
+    fn push_pull_for_profile(&self, join: bool, profile: Profile) -> PushPull {
         let nodes = self
             .table
             .iter()
@@ -73,12 +73,12 @@ impl Node {
     /// # Errors
     /// Protocol versions do not fit; nothing was merged.
     pub fn merge(&mut self, now: Instant, remote: PushPull, join: bool) -> Result<(), MergeError> {
-        self.note_time(now);
+        self.advance_clock(now);
         if self.is_detached {
             // The sender is the first row of its table. Remember it, so that the application can
             // test whether it is reachable.
             if let Some(sender) = remote.nodes.first() {
-                self.remember_stranger(now, sender, NodeState::Left);
+                self.remember_unknown_node(now, sender, NodeState::Left);
             }
             return Ok(());
         }
@@ -131,20 +131,20 @@ impl Node {
             _ => {}
         }
         match node.state {
-            NodeState::Alive => self.alive(now, alive_of(node)),
-            NodeState::Suspect | NodeState::Dead => self.suspect(
+            NodeState::Alive => self.handle_alive(now, alive_from_row(node)),
+            NodeState::Suspect | NodeState::Dead => self.handle_suspect(
                 now,
-                Accusation {
+                FailureReport {
                     incarnation: node.incarnation,
                     node: node.name,
                     from: self.config.name.clone(),
                 },
-                AccusationSource::Peer,
+                ReportSource::Peer,
             ),
-            NodeState::Left => self.dead(
+            NodeState::Left => self.handle_dead(
                 now,
-                Accusation::leave(&node.name, node.incarnation),
-                AccusationSource::Peer,
+                FailureReport::leave(&node.name, node.incarnation),
+                ReportSource::Peer,
             ),
         }
     }

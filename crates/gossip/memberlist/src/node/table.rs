@@ -57,7 +57,7 @@ pub(super) struct MemberEntry {
     /// Time of the last change of `state`. Changes of metadata and incarnation do not affect it.
     pub(super) state_change: Instant,
     /// Time of the member's last response to this node's probes.
-    pub(super) last_answer: Option<Instant>,
+    pub(super) last_ack: Option<Instant>,
     pub(super) suspicion: Option<Box<Suspicion>>,
     pub(super) incarnation: u32,
     pub(super) state: NodeState,
@@ -86,7 +86,7 @@ impl MemberEntry {
     pub(super) fn new(alive: Alive, now: Instant) -> Self {
         Self {
             state_change: now,
-            last_answer: None,
+            last_ack: None,
             suspicion: None,
             incarnation: alive.incarnation,
             state: NodeState::Alive,
@@ -121,7 +121,7 @@ impl MemberEntry {
             incarnation: self.incarnation,
             state: self.state,
             versions: self.versions,
-            silent_since: self.last_answer.filter(|_| self.state != NodeState::Alive),
+            silent_since: self.last_ack.filter(|_| self.state != NodeState::Alive),
         }
     }
 
@@ -193,14 +193,14 @@ impl MemberTable {
     }
 
     pub(super) fn find(&self, name: &str) -> Option<&MemberEntry> {
-        self.place(name).map(|at| &self.entries[at])
+        self.position(name).map(|at| &self.entries[at])
     }
 
     pub(super) fn find_mut(&mut self, name: &str) -> Option<&mut MemberEntry> {
-        self.place(name).map(|at| &mut self.entries[at])
+        self.position(name).map(|at| &mut self.entries[at])
     }
 
-    fn place(&self, name: &str) -> Option<usize> {
+    fn position(&self, name: &str) -> Option<usize> {
         self.name_index.find(name, |at| &self.entries[at].name)
     }
 

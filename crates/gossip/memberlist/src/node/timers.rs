@@ -65,7 +65,7 @@ impl Timers {
     }
 
     /// Sets the deadline, unless an earlier one is set.
-    pub(super) fn arm_by(&mut self, timer: Timer, at: Instant) {
+    pub(super) fn arm_no_later_than(&mut self, timer: Timer, at: Instant) {
         if self.at.get(&timer).is_none_or(|armed| at < *armed) {
             self.arm(timer, at);
         }
@@ -82,7 +82,7 @@ impl Timers {
     }
 
     /// Returns the earliest deadline of any timer except `but`.
-    pub(super) fn next_but(&self, but: &Timer) -> Option<Instant> {
+    pub(super) fn next_except(&self, but: &Timer) -> Option<Instant> {
         let mut others = self.order.iter().filter(|(_, timer)| timer != but);
         others.next().map(|(at, _)| *at)
     }

@@ -22,7 +22,7 @@ const PATHS_MAX: usize = 1024;
 
 /// A member that responds on its TCP port but not on its UDP port.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct UdpClosed {
+pub struct TcpOnlyMember {
     /// Its name.
     pub name: String,
     /// Its address.
@@ -51,7 +51,7 @@ impl UdpPath {
 pub(super) struct UdpPaths {
     paths: BTreeMap<String, UdpPath>,
     version: u64,
-    /// See [`Node::take_unanswered`].
+    /// See [`Node::take_missed_pings`].
     unanswered: BTreeSet<String>,
 }
 
@@ -63,7 +63,7 @@ impl UdpPaths {
     }
 
     /// Records a running member that has not answered a direct ping.
-    pub(super) fn note_unanswered(&mut self, name: &str) {
+    pub(super) fn record_missed_ping(&mut self, name: &str) {
         if self.unanswered.len() < PATHS_MAX {
             self.unanswered.insert(name.to_owned());
         }
@@ -82,18 +82,18 @@ impl UdpPaths {
 impl Node {
     /// Returns and clears the names of members that missed a direct ping although they are up, as
     /// shown by a relayed ack or a refutation.
-    pub fn take_unanswered(&mut self) -> BTreeSet<String> {
+    pub fn take_missed_pings(&mut self) -> BTreeSet<String> {
         std::mem::take(&mut self.udp_paths.unanswered)
     }
 
     /// Members that are reachable only by TCP, ordered by name.
-    pub fn udp_closed(&self) -> Vec<UdpClosed> {
+    pub fn udp_closed(&self) -> Vec<TcpOnlyMember> {
         let closed = self
             .udp_paths
             .paths
             .iter()
             .filter(|(_, path)| path.is_closed());
-        let closed = closed.map(|(name, path)| UdpClosed {
+        let closed = closed.map(|(name, path)| TcpOnlyMember {
             name: name.clone(),
             addr: path.addr,
             is_heard: path.is_heard,
@@ -116,7 +116,7 @@ impl Node {
 
     /// Handles a probe round in which only the TCP ping succeeded. Exchanges states, as gossip may
     /// have been lost too, and probes again at once until it is certain that UDP is blocked.
-    pub(super) fn handle_tcp_only_answer(&mut self, now: Instant, name: String, addr: SocketAddr) {
+    pub(super) fn handle_tcp_only_ack(&mut self, now: Instant, name: String, addr: SocketAddr) {
         let udp = &mut self.udp_paths;
         if udp.paths.len() >= PATHS_MAX && !udp.paths.contains_key(&name) {
             return;

@@ -24,7 +24,7 @@ pub trait Application {
 
     /// Returns the state that opens a state exchange with `peer`. The peer is `None` if unknown,
     /// and may be considered dead.
-    fn opening(&self, now: Instant, peer: Option<&Member>, join: bool) -> Bytes;
+    fn initial_state(&self, now: Instant, peer: Option<&Member>, join: bool) -> Bytes;
 
     /// Returns the reply to the state `theirs`, before that is merged.
     fn reply(&self, now: Instant, theirs: &Bytes, join: bool) -> Bytes;
@@ -32,14 +32,19 @@ pub trait Application {
     /// Returns the state that opens an exchange with `peer` without tables, where `members` is the
     /// digest of the local table. `None` requests an exchange with tables. If the digests differ,
     /// the application requests a full exchange.
-    fn brief_opening(&self, now: Instant, peer: &Member, members: u64) -> Option<Bytes> {
+    fn initial_state_without_table(
+        &self,
+        now: Instant,
+        peer: &Member,
+        members: u64,
+    ) -> Option<Bytes> {
         let _ = (now, peer, members);
         None
     }
 
     /// Returns the reply to the state `theirs`, which arrived without a table. `None` sends the
     /// local table nevertheless.
-    fn brief_reply(&self, now: Instant, theirs: &Bytes, members: u64) -> Option<Bytes> {
+    fn reply_without_table(&self, now: Instant, theirs: &Bytes, members: u64) -> Option<Bytes> {
         let _ = (now, theirs, members);
         None
     }

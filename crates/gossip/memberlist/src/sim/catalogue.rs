@@ -61,7 +61,7 @@ impl Catalogue {
     }
 
     /// Returns the version of the newest record with this key.
-    pub fn stamp(&self, key: &str) -> Option<u64> {
+    pub fn version(&self, key: &str) -> Option<u64> {
         self.records.get(key).copied()
     }
 }
@@ -84,7 +84,7 @@ impl Application for Catalogue {
         Vec::new()
     }
 
-    fn opening(&self, _now: Instant, _peer: Option<&Member>, _join: bool) -> Bytes {
+    fn initial_state(&self, _now: Instant, _peer: Option<&Member>, _join: bool) -> Bytes {
         self.state()
     }
 

@@ -41,7 +41,7 @@ const TIMERS_OWN_MAX: usize = 10;
 const REMINDERS_MAX: usize = 4;
 
 /// Shortest suspicion of a silent host, in probe intervals.
-const SILENT_WAIT: f64 = 1.9;
+const UNRESPONSIVE_TIMEOUT_INTERVALS: f64 = 1.9;
 
 /// Input that made a node act.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -150,7 +150,7 @@ impl Checker {
     }
 
     /// Records the start of a host.
-    pub(super) fn started(&mut self, id: HostId, config: &Config) {
+    pub(super) fn record_start(&mut self, id: HostId, config: &Config) {
         while self.views.len() <= id {
             self.views.push(NodeView::default());
         }
@@ -164,7 +164,7 @@ impl Checker {
             .insert(config.name.clone(), config.cluster_name.clone());
     }
 
-    pub(super) fn stopped(&mut self, id: HostId) {
+    pub(super) fn record_stop(&mut self, id: HostId) {
         if let Some(view) = self.views.get_mut(id) {
             view.home = None;
             self.running.insert(view.name.clone(), false);
@@ -172,12 +172,12 @@ impl Checker {
     }
 
     /// Marks a name as still running after a second host with the same name has stopped.
-    pub fn runs(&mut self, name: &str) {
+    pub fn mark_running(&mut self, name: &str) {
         self.running.insert(name.to_owned(), true);
     }
 
     /// Records that the scenario accuses or announces a name at an incarnation it has never had.
-    pub fn forged(&mut self, name: &str, incarnation: u32) {
+    pub fn record_forged(&mut self, name: &str, incarnation: u32) {
         let highest = self.genuine.entry(name.to_owned()).or_default();
         *highest = (*highest).max(incarnation);
     }
@@ -204,7 +204,7 @@ impl Checker {
     }
 
     /// Records the state of a node before a step.
-    pub(super) fn begin(&mut self, id: HostId, node: &Node) {
+    pub(super) fn begin_step(&mut self, id: HostId, node: &Node) {
         let view = &mut self.views[id];
         view.counters = *node.counters();
         view.relays = node.relays_len();
@@ -215,7 +215,7 @@ impl Checker {
     }
 
     /// Checks a datagram that a node sends.
-    pub(super) fn transmit(
+    pub(super) fn check_transmit(
         &mut self,
         id: HostId,
         node: &Node,
@@ -308,7 +308,7 @@ impl Checker {
     }
 
     /// Checks an event for a node's application. Returns whether it reports a false death.
-    pub(super) fn event(&mut self, id: HostId, event: &Event, now: Duration) -> bool {
+    pub(super) fn check_event(&mut self, id: HostId, event: &Event, now: Duration) -> bool {
         let Event::Left(member) = event else {
             return false;
         };
@@ -326,7 +326,7 @@ impl Checker {
     }
 
     /// Checks a node after a step, when its datagrams have been sent.
-    pub(super) fn end(
+    pub(super) fn end_step(
         &mut self,
         id: HostId,
         node: &Node,
@@ -528,7 +528,7 @@ impl Checker {
             };
             let own = row.name == node.config().name;
             if own {
-                self.forged(row.name, row.incarnation);
+                self.record_forged(row.name, row.incarnation);
                 problem = problem.or_else(|| check_own(node, before.as_ref(), &new));
             } else {
                 problem = problem
@@ -667,7 +667,11 @@ fn check_death(
     }
     let (mut shortest, _) = suspicion_span(node.config(), seen.rows.0);
     if may_be_silent {
-        shortest = shortest.min(node.config().probe_interval.mul_f64(SILENT_WAIT));
+        shortest = shortest.min(
+            node.config()
+                .probe_interval
+                .mul_f64(UNRESPONSIVE_TIMEOUT_INTERVALS),
+        );
     }
     let lasted = local.saturating_duration_since(seen.since);
     // The table may have been smaller within the step in which the suspicion began.

@@ -31,7 +31,7 @@ impl Clock {
     }
 
     /// Returns the first virtual time at which the clock shows `local` or more.
-    pub(super) fn when(&self, local: Instant) -> Duration {
+    pub(super) fn virtual_time_of(&self, local: Instant) -> Duration {
         let nanos = local
             .saturating_duration_since(self.origin + self.offset)
             .as_nanos() as i128;
@@ -52,7 +52,7 @@ mod tests {
             let clock = Clock::new(origin, Duration::from_secs(7), rate);
             for nanos in [0, 1, 999, 1_000_000_007, 86_400_000_000_001] {
                 let local = origin + Duration::from_secs(7) + Duration::from_nanos(nanos);
-                let when = clock.when(local);
+                let when = clock.virtual_time_of(local);
                 assert!(clock.at(when) >= local);
                 if let Some(before) = when.checked_sub(Duration::from_nanos(2)) {
                     assert!(clock.at(before) < local, "{rate} {nanos}");

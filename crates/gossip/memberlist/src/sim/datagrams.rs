@@ -16,7 +16,7 @@ impl<A: Application> Network<A> {
     pub(super) fn send(&mut self, id: HostId, transmit: Transmit) {
         let Transmit { to, bytes } = transmit;
         self.hosts[id].traffic.datagram(bytes.len());
-        self.note(&[4, id as u64, u64::from(crc32fast::hash(&bytes))]);
+        self.hash_into_trace(&[4, id as u64, u64::from(crc32fast::hash(&bytes))]);
         let behind_nat = || self.host_at((to.ip(), to.port() ^ NAT_BIT).into());
         let Some(peer) = self.host_at(to).or_else(behind_nat) else {
             match self.taps.get_mut(&to) {

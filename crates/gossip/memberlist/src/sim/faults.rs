@@ -149,7 +149,7 @@ impl Links {
     }
 
     /// Ends the partition. Faults of single links remain.
-    pub(super) fn join(&mut self) {
+    pub(super) fn heal(&mut self) {
         self.split(Vec::new(), Vec::new());
     }
 
@@ -236,7 +236,7 @@ mod tests {
         let now = Duration::ZERO;
         assert!(links.passes(0, 1, now) && !links.passes(1, 0, now));
         assert!(!links.connects(0, 1, now) && links.connects(1, 2, now));
-        links.join();
+        links.heal();
         links.link_mut(0, 1).cut_until = Duration::from_secs(1);
         assert!(!links.passes(0, 1, now) && links.passes(1, 0, now));
         assert!(links.passes(0, 1, Duration::from_secs(1)));

@@ -63,7 +63,7 @@ impl<A: Application> std::fmt::Debug for Network<A> {
 impl Network {
     /// Creates an empty network. `start` is only an origin: virtual time is independent of the real clock.
     pub fn new(seed: u64, start: Instant) -> Self {
-        Self::of_applications(seed, start)
+        Self::with_applications(seed, start)
     }
 
     /// Returns the settings of a new host: the LAN profile with an address of its own.
@@ -75,7 +75,7 @@ impl Network {
 
 impl<A: Application> Network<A> {
     /// Creates an empty network for hosts with applications of one kind.
-    pub fn of_applications(seed: u64, start: Instant) -> Self {
+    pub fn with_applications(seed: u64, start: Instant) -> Self {
         Self {
             now: Duration::ZERO,
             start,
@@ -143,13 +143,13 @@ impl<A: Application> Network<A> {
         let now = host.clock.at(self.now);
         let node = Node::new(config, now)?;
         if let Some(checker) = &mut self.checker {
-            checker.started(id, &host.config);
+            checker.record_start(id, &host.config);
         }
         host.node = Some(node);
         let former = host.application.as_ref();
         host.application = former.map(|former| former.restarted(now));
         self.tally.restarts += u64::from(host.generation > 1);
-        self.act(id, Step::Api, |_, _| ());
+        self.step_node(id, Step::Api, |_, _| ());
         Ok(())
     }
 
@@ -183,7 +183,7 @@ impl<A: Application> Network<A> {
             self.tally.crashes += 1;
             self.tally.absorb(&Tally::from(node.counters()));
             if let Some(checker) = &mut self.checker {
-                checker.stopped(id);
+                checker.record_stop(id);
             }
         }
         host.inbox.clear();
@@ -215,7 +215,7 @@ impl<A: Application> Network<A> {
         let host = &mut self.hosts[id];
         host.busy_until = host.busy_until.min(self.now);
         host.frozen_until = host.frozen_until.min(self.now);
-        self.act(id, Step::Api, |_, _| ());
+        self.step_node(id, Step::Api, |_, _| ());
     }
 
     /// Sets a host's processing time per datagram to `handling`, and its inbox capacity to
@@ -258,7 +258,7 @@ impl<A: Application> Network<A> {
 
     /// Ends the partition.
     pub fn heal(&mut self) {
-        self.links.join();
+        self.links.heal();
     }
 
     /// Removes all link faults and the partition.
@@ -319,14 +319,14 @@ impl<A: Application> Network<A> {
 
     /// Sets whether members omit their tables from state exchanges while the digests match, as
     /// Sidecar agents do. Default no, but yes while measuring.
-    pub fn set_brief(&mut self, brief: bool) {
+    pub fn set_omit_tables(&mut self, brief: bool) {
         self.brief = brief;
     }
 
     /// Exchanges states between `id` and `seed`, and adds the seed to `id`.
     pub fn join(&mut self, id: HostId, seed: HostId) {
         let to = self.hosts[seed].addr;
-        let joined = self.act(id, Step::Api, |node, now| node.add_seeds(now, &[to]));
+        let joined = self.step_node(id, Step::Api, |node, now| node.add_seeds(now, &[to]));
         if joined.is_some() {
             self.exchange(id, to, true, true);
         }
@@ -335,14 +335,14 @@ impl<A: Application> Network<A> {
     /// Fills the tables of all running hosts with each other, as if they had been members for long.
     /// This creates a large cluster at once, for measurements. Applications are not notified, and
     /// no invariant is checked.
-    pub fn acquaint(&mut self) {
+    pub fn prefill_tables(&mut self) {
         let all: Vec<HostId> = (0..self.hosts.len()).collect();
-        self.acquaint_part(&all);
+        self.prefill_tables_of(&all);
     }
 
-    /// Like [`Network::acquaint`] for the hosts in `part`. In their tables all other hosts have
+    /// Like [`Network::prefill_tables`] for the hosts in `part`. In their tables all other hosts have
     /// been dead for an hour.
-    pub fn acquaint_part(&mut self, part: &[HostId]) {
+    pub fn prefill_tables_of(&mut self, part: &[HostId]) {
         let mut inside = vec![false; self.hosts.len()];
         for &id in part {
             inside[id] = true;
@@ -355,7 +355,7 @@ impl<A: Application> Network<A> {
         for &id in part {
             let host = &mut self.hosts[id];
             if let Some(node) = &mut host.node {
-                node.acquaint(host.clock.at(self.now), &rows);
+                node.prefill_table(host.clock.at(self.now), &rows);
             }
         }
     }
@@ -388,11 +388,11 @@ impl<A: Application> Network<A> {
         let (Some(application), Some(node)) = (&mut host.application, &mut host.node) else {
             return;
         };
-        node.note_time(local);
+        node.advance_clock(local);
         for request in act(application, local, node) {
             self.open_stream(id, request);
         }
-        self.act(id, Step::Api, |_, _| ());
+        self.step_node(id, Step::Api, |_, _| ());
     }
 
     /// Returns the traffic sent by a host so far.
@@ -401,8 +401,12 @@ impl<A: Application> Network<A> {
     }
 
     /// Calls `act` with a running node.
-    pub fn with<T>(&mut self, id: HostId, act: impl FnOnce(&mut Node, Instant) -> T) -> Option<T> {
-        self.act(id, Step::Api, act)
+    pub fn with_node<T>(
+        &mut self,
+        id: HostId,
+        act: impl FnOnce(&mut Node, Instant) -> T,
+    ) -> Option<T> {
+        self.step_node(id, Step::Api, act)
     }
 
     /// Sets the application state that the host sends in exchanges.
@@ -524,7 +528,7 @@ impl<A: Application> Network<A> {
     }
 
     /// Lets time pass until `done`, for `time` at most. Returns the time it took, or `None` on a timeout.
-    pub fn run_while_waiting(
+    pub fn wait_until(
         &mut self,
         time: Duration,
         done: impl FnMut(&Self) -> bool,
@@ -534,7 +538,7 @@ impl<A: Application> Network<A> {
             .then(|| self.now - begin)
     }
 
-    /// Like [`Network::run_while_waiting`], with one check per `period`.
+    /// Like [`Network::wait_until`], with one check per `period`.
     pub fn run_until(
         &mut self,
         until: Duration,
@@ -611,8 +615,8 @@ impl<A: Application> Network<A> {
                 self.deliver(id, delivery);
             } else if due {
                 host.handled_since_timers = 0;
-                self.note(&[3, id as u64]);
-                self.act(id, Step::Timeout, Node::handle_timeout);
+                self.hash_into_trace(&[3, id as u64]);
+                self.step_node(id, Step::Timeout, Node::handle_timeout);
                 self.run_application(id);
             } else {
                 break;
@@ -637,22 +641,22 @@ impl<A: Application> Network<A> {
         match delivery {
             Delivery::Datagram { from, bytes } => {
                 self.tally.delivered += 1;
-                self.note(&[1, id as u64, u64::from(crc32fast::hash(&bytes))]);
+                self.hash_into_trace(&[1, id as u64, u64::from(crc32fast::hash(&bytes))]);
                 let step = Step::Datagram { from };
-                let errors = self.act(id, step, |node, now| {
+                let errors = self.step_node(id, step, |node, now| {
                     node.handle_datagram(now, from, &bytes)
                 });
                 self.tally.unreadable += u64::from(errors.is_some_and(|list| !list.is_empty()));
             }
             stream => {
-                self.note(&[2, id as u64]);
+                self.hash_into_trace(&[2, id as u64]);
                 self.deliver_stream(id, stream);
             }
         }
     }
 
     /// Calls `act` with a running node and carries out the resulting outputs.
-    pub(super) fn act<T>(
+    pub(super) fn step_node<T>(
         &mut self,
         id: HostId,
         step: Step,
@@ -662,36 +666,36 @@ impl<A: Application> Network<A> {
         let local = host.clock.at(self.now);
         let node = host.node.as_mut()?;
         if let Some(checker) = &mut self.checker {
-            checker.begin(id, node);
+            checker.begin_step(id, node);
         }
-        node.note_time(local);
+        node.advance_clock(local);
         let result = act(node, local);
-        self.settle(id, step);
+        self.process_outputs(id, step);
         if let Some(checker) = &mut self.checker
             && let Some(node) = &self.hosts[id].node
         {
-            checker.end(id, node, local, self.now, step, &mut self.tally);
+            checker.end_step(id, node, local, self.now, step, &mut self.tally);
         }
         self.reschedule(id);
         Some(result)
     }
 
     /// Carries out the outputs of a host's node.
-    fn settle(&mut self, id: HostId, step: Step) {
+    fn process_outputs(&mut self, id: HostId, step: Step) {
         loop {
             let Some(node) = &mut self.hosts[id].node else {
                 return;
             };
             if let Some(transmit) = node.poll_transmit() {
                 if let Some(checker) = &mut self.checker {
-                    checker.transmit(id, node, &transmit, self.now, step, &mut self.tally);
+                    checker.check_transmit(id, node, &transmit, self.now, step, &mut self.tally);
                 }
                 self.send(id, transmit);
             } else if let Some(request) = node.poll_stream_request() {
                 self.open_stream(id, request);
             } else if let Some(event) = node.poll_event() {
                 if let Some(checker) = &mut self.checker {
-                    let false_death = checker.event(id, &event, self.now);
+                    let false_death = checker.check_event(id, &event, self.now);
                     self.tally.false_deaths += u64::from(false_death);
                 }
                 let wanted = self.hosts[id].deliver_event(self.now, event, self.record_events);
@@ -708,7 +712,9 @@ impl<A: Application> Network<A> {
     fn reschedule(&mut self, id: HostId) {
         let host = &self.hosts[id];
         let at = host.node.as_ref().and_then(|_| {
-            let deadline = host.deadline().map(|local| host.clock.when(local));
+            let deadline = host
+                .deadline()
+                .map(|local| host.clock.virtual_time_of(local));
             let timers = deadline.map(|at| at.max(host.busy_until));
             let reading = host.busy_until.max(host.reads_paused_until);
             if host.inbox.is_empty() || timers.is_some_and(|at| at <= reading) {
@@ -745,7 +751,7 @@ impl<A: Application> Network<A> {
     }
 
     /// Adds values to the trace hash.
-    pub(super) fn note(&mut self, words: &[u64]) {
+    pub(super) fn hash_into_trace(&mut self, words: &[u64]) {
         let now = self.now.as_nanos() as u64;
         for word in words.iter().chain([&now]) {
             self.trace = (self.trace ^ word)

@@ -26,7 +26,7 @@ impl<A: Application> Network<A> {
             StreamRequest::User { to, payload } => {
                 self.hosts[id].traffic.stream(payload.len(), true);
                 if let Some(peer) = self.accepting_host(id, to)
-                    && !self.refuses_stream(peer, id)
+                    && !self.rejects_stream(peer, id)
                 {
                     let delay = self.stream_delay();
                     self.enqueue(delay, peer, Delivery::User { payload });
@@ -53,18 +53,18 @@ impl<A: Application> Network<A> {
         // Frozen hosts accept connections but do not answer.
         let host = &self.hosts[peer];
         let answers = host.frozen_until <= self.now + answered && host.config.name == ping.node;
-        if self.accepting_host(id, to).is_some() && answers && !self.refuses_stream(peer, id) {
+        if self.accepting_host(id, to).is_some() && answers && !self.rejects_stream(peer, id) {
             self.report_ping(id, ping.seq_no, TcpOutcome::Answered, answered, deadline);
         }
     }
 
-    fn refuses_stream(&self, id: HostId, from: HostId) -> bool {
+    fn rejects_stream(&self, id: HostId, from: HostId) -> bool {
         let (now, from) = (
             self.hosts[id].clock.at(self.now),
             self.hosts[from].addr.ip(),
         );
         self.node(id)
-            .is_some_and(|node| node.refuses_stream(now, from))
+            .is_some_and(|node| node.rejects_stream(now, from))
     }
 
     fn report_ping(
@@ -183,7 +183,9 @@ impl<A: Application> Network<A> {
                 let peer = node.member_at(to)?;
                 let members = node.table_digest();
                 application
-                    .and_then(|application| application.brief_opening(now, &peer, members))
+                    .and_then(|application| {
+                        application.initial_state_without_table(now, &peer, members)
+                    })
                     .or_else(|| {
                         let tables = self.brief.then_some(TableComparison::Digest(members))?;
                         Some(tables.prepend_to(&host.full_state(now, role, false)))
@@ -192,7 +194,7 @@ impl<A: Application> Network<A> {
             ExchangeRole::Responder { theirs, .. } => {
                 let members = node.table_digest();
                 application
-                    .and_then(|application| application.brief_reply(now, theirs, members))
+                    .and_then(|application| application.reply_without_table(now, theirs, members))
                     .or_else(|| {
                         let (TableComparison::Digest(digest), state) =
                             TableComparison::decode(theirs)?
@@ -233,7 +235,7 @@ impl<A: Application> Network<A> {
                     return self.reply(id, from, generation, ExchangeData::default(), join);
                 }
                 if let DecodedExchange::Message(table) = &request
-                    && let Some(Err(refusal)) = self.act(id, Step::Exchange, |node, now| {
+                    && let Some(Err(refusal)) = self.step_node(id, Step::Exchange, |node, now| {
                         node.admit_request(now, table)
                     })
                 {
@@ -247,9 +249,9 @@ impl<A: Application> Network<A> {
                     brief: request.is_brief(),
                 };
                 let reply = self.encode_own_state(id, role, join).unwrap_or_default();
-                request.strip();
+                request.take_table_comparison();
                 // A rejected merge is invisible to the other side, as on a real connection.
-                self.act(id, Step::Exchange, |node, now| {
+                self.step_node(id, Step::Exchange, |node, now| {
                     let _ = request.merge(node, now, join);
                 });
                 let reply = if cut_reply { reply.truncated() } else { reply };
@@ -262,8 +264,10 @@ impl<A: Application> Network<A> {
                 join,
             } if generation == self.hosts[id].generation => {
                 let mut reply = decode_exchange(side, join, filter);
-                let tables = reply.as_mut().and_then(DecodedExchange::strip);
-                let merged = self.act(id, Step::Exchange, |node, now| {
+                let tables = reply
+                    .as_mut()
+                    .and_then(DecodedExchange::take_table_comparison);
+                let merged = self.step_node(id, Step::Exchange, |node, now| {
                     if let Some(DecodedExchange::Message(table)) = &reply
                         && node.admit_reply(now, from, table).is_err()
                     {
@@ -282,7 +286,7 @@ impl<A: Application> Network<A> {
                 seq_no,
                 outcome,
             } if generation == self.hosts[id].generation => {
-                self.act(id, Step::Exchange, |node, _| {
+                self.step_node(id, Step::Exchange, |node, _| {
                     node.handle_tcp_ping(seq_no, outcome);
                 });
             }
@@ -292,7 +296,7 @@ impl<A: Application> Network<A> {
                 for request in wanted {
                     self.open_stream(id, request);
                 }
-                self.act(id, Step::Exchange, |_, _| ());
+                self.step_node(id, Step::Exchange, |_, _| ());
             }
             // Datagrams are handled elsewhere, and messages for an earlier generation are dropped.
             Delivery::Datagram { .. } | Delivery::Reply { .. } | Delivery::TcpPing { .. } => {}
@@ -371,8 +375,8 @@ impl<A: Application> Host<A> {
         match (&self.application, role) {
             (None, _) => self.state.clone(),
             (Some(application), ExchangeRole::Initiator { to, .. }) => {
-                let peer = self.node.as_ref().and_then(|node| node.known_at(to));
-                application.opening(now, peer.as_ref(), join)
+                let peer = self.node.as_ref().and_then(|node| node.last_member_at(to));
+                application.initial_state(now, peer.as_ref(), join)
             }
             (Some(application), ExchangeRole::Responder { theirs, .. }) => {
                 application.reply(now, theirs, join)
@@ -404,7 +408,7 @@ impl DecodedExchange {
     }
 
     /// Removes the comparison of the tables from the application's state, and returns it.
-    fn strip(&mut self) -> Option<TableComparison> {
+    fn take_table_comparison(&mut self) -> Option<TableComparison> {
         let (Self::Message(PushPull {
             user_state: state, ..
         })

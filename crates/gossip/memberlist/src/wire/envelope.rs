@@ -57,7 +57,7 @@ impl Default for Envelope {
 
 /// Whether a received stream was encrypted, and with which key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Protection {
+pub enum StreamEncryption {
     /// Plaintext.
     None,
     /// Encrypted with this key.
@@ -120,7 +120,7 @@ impl Envelope {
         if datagram.is_empty() {
             return Ok(Cow::Borrowed(datagram));
         }
-        let sealed = self.take_label_off(datagram)?;
+        let sealed = self.strip_label(datagram)?;
         let Some(keyring) = &self.keyring else {
             if is_surely_sealed(sealed) {
                 return Err(EncryptionProblem::NotConfigured.into());
@@ -150,12 +150,12 @@ impl Envelope {
         nonce: impl FnOnce() -> Option<Nonce>,
     ) -> Result<Cow<'a, [u8]>, SealError> {
         let label = self.label_header();
-        if label.is_none() && self.sealing().is_none() {
+        if label.is_none() && self.encryption_key().is_none() {
             return Ok(Cow::Borrowed(message));
         }
         let mut out = Vec::with_capacity(message.len() + self.packet_overhead());
         out.extend_from_slice(&label.unwrap_or_default());
-        match self.sealing() {
+        match self.encryption_key() {
             None => out.extend_from_slice(message),
             Some(key) => {
                 let nonce = nonce().ok_or(SealError::NoNonce)?;
@@ -183,7 +183,7 @@ impl Envelope {
             StreamSide::Dialling => self.label_header(),
             StreamSide::Accepting => None,
         };
-        let Some(key) = self.sealing() else {
+        let Some(key) = self.encryption_key() else {
             return Ok(match label {
                 None => message,
                 Some(label) => [label, message].concat(),
@@ -207,16 +207,16 @@ impl Envelope {
     /// Returns the envelope for replying to a stream. It uses the request's key, so that a peer
     /// that has missed a key change can still read the reply.
     #[must_use]
-    pub fn answering(self, request: &Protection) -> Self {
+    pub fn for_reply(self, request: &StreamEncryption) -> Self {
         match request {
-            Protection::Key(key) if self.verify_outgoing => self.only(key.clone()),
-            Protection::Key(_) | Protection::None => self,
+            StreamEncryption::Key(key) if self.verify_outgoing => self.with_only_key(key.clone()),
+            StreamEncryption::Key(_) | StreamEncryption::None => self,
         }
     }
 
     /// Returns an envelope that always encrypts with this key, and accepts nothing else.
     #[must_use]
-    pub fn only(self, key: Key) -> Self {
+    pub fn with_only_key(self, key: Key) -> Self {
         Self {
             keyring: Some(Arc::new(Keyring::new(key))),
             verify_incoming: true,
@@ -260,7 +260,7 @@ impl Envelope {
     // === Helpers ===
 
     /// Returns the key to encrypt with, if sent messages are encrypted.
-    fn sealing(&self) -> Option<&Key> {
+    fn encryption_key(&self) -> Option<&Key> {
         let keyring = self.keyring.as_ref().filter(|_| self.verify_outgoing)?;
         Some(keyring.primary())
     }
@@ -273,7 +273,7 @@ impl Envelope {
         Some([&[type_id::LABEL, length], self.label.as_bytes()].concat())
     }
 
-    fn take_label_off<'a>(&self, bytes: &'a [u8]) -> Result<&'a [u8], LabelProblem> {
+    fn strip_label<'a>(&self, bytes: &'a [u8]) -> Result<&'a [u8], LabelProblem> {
         let (label, rest) = match bytes {
             [type_id::LABEL, 0, ..] | [type_id::LABEL] => return Err(LabelProblem::Malformed),
             [type_id::LABEL, length, rest @ ..] => rest
@@ -351,7 +351,7 @@ fn open(sealed: &[u8], keyring: &Keyring, aad: &[u8]) -> Result<(Vec<u8>, Key), 
         return Err(EncryptionProblem::NoKey { keys: keys.len() });
     };
     if version == Version::Padded {
-        take_padding_off(&mut message)?;
+        strip_padding(&mut message)?;
     }
     if message.is_empty() {
         return Err(EncryptionProblem::Empty);
@@ -361,7 +361,7 @@ fn open(sealed: &[u8], keyring: &Keyring, aad: &[u8]) -> Result<(Vec<u8>, Key), 
 
 /// Removes the padding. Go trusts the last byte; here a peer with a key must not be able to cause a
 /// crash.
-fn take_padding_off(message: &mut Vec<u8>) -> Result<(), EncryptionProblem> {
+fn strip_padding(message: &mut Vec<u8>) -> Result<(), EncryptionProblem> {
     let padding = usize::from(*message.last().ok_or(EncryptionProblem::Padding)?);
     let kept = message
         .len()

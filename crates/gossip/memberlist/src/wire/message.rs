@@ -160,7 +160,7 @@ pub struct Alive<Name = String, Octets = Bytes> {
 
 /// Content of the messages suspect (type 3) and dead (type 5).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Accusation<Name = String> {
+pub struct FailureReport<Name = String> {
     /// Incarnation of the accused node.
     pub incarnation: u32,
     /// Name of the accused node.
@@ -169,7 +169,7 @@ pub struct Accusation<Name = String> {
     pub from: Name,
 }
 
-impl Accusation {
+impl FailureReport {
     /// The leave message of a node.
     pub(crate) fn leave(node: &str, incarnation: u32) -> Self {
         Self {
@@ -190,11 +190,11 @@ pub enum Message<Name = String, Octets = Bytes> {
     /// Type 2.
     Ack(Ack<Octets>),
     /// Type 3: the node may be dead.
-    Suspect(Accusation<Name>),
+    Suspect(FailureReport<Name>),
     /// Type 4.
     Alive(Alive<Name, Octets>),
     /// Type 5: the node is dead, or leaves if it accuses itself.
-    Dead(Accusation<Name>),
+    Dead(FailureReport<Name>),
     /// Type 8: opaque bytes for the application.
     User(Octets),
     /// Type 11.

@@ -59,15 +59,23 @@ pub(super) fn read_structure<'a>(
     // a level.
     values.set_max_depth(MSGPACK_DEPTH_MAX + 1);
     for _ in 0..fields {
-        match values.deserialize_any(ValueVisitor).map_err(problem)? {
-            Value::Raw(key) => take(key, values.deserialize_any(ValueVisitor).map_err(problem)?),
+        match values
+            .deserialize_any(ValueVisitor)
+            .map_err(classify_error)?
+        {
+            Value::Raw(key) => take(
+                key,
+                values
+                    .deserialize_any(ValueVisitor)
+                    .map_err(classify_error)?,
+            ),
             other => return Err(MsgpackProblem::Key(other.describe())),
         }
     }
     Ok(())
 }
 
-fn problem(error: rmp_serde::decode::Error) -> MsgpackProblem {
+fn classify_error(error: rmp_serde::decode::Error) -> MsgpackProblem {
     // `ValueVisitor` accepts every type, so the end of the input is the only other cause.
     match error {
         rmp_serde::decode::Error::DepthLimitExceeded => MsgpackProblem::TooDeep,

@@ -52,14 +52,14 @@ pub fn read_packet(
     filter: &ClusterFilter,
     take: impl FnMut(MessageRef<'_>),
 ) -> Vec<WireError> {
-    let mut opener = Opener {
+    let mut opener = PacketReader {
         filter,
         inflate_budget: DECOMPRESSED_PACKET_BYTES_MAX,
         taken: 0,
         take,
         errors: Vec::new(),
     };
-    match unframe(datagram) {
+    match strip_checksum(datagram) {
         Ok(message) => opener.open(message, 0, false),
         Err(error) => opener.errors.push(error),
     }
@@ -67,7 +67,7 @@ pub fn read_packet(
 }
 
 /// Removes the checksum. It is optional in every protocol version.
-fn unframe(datagram: &[u8]) -> Result<&[u8], WireError> {
+fn strip_checksum(datagram: &[u8]) -> Result<&[u8], WireError> {
     match datagram {
         [] => Err(FramingProblem::Empty.into()),
         // The expected label, if any, was removed with the envelope.
@@ -87,7 +87,7 @@ fn unframe(datagram: &[u8]) -> Result<&[u8], WireError> {
     }
 }
 
-struct Opener<'a, Take> {
+struct PacketReader<'a, Take> {
     filter: &'a ClusterFilter,
     /// Remaining size that all compressed parts may inflate to, in bytes.
     inflate_budget: usize,
@@ -97,7 +97,7 @@ struct Opener<'a, Take> {
     errors: Vec<WireError>,
 }
 
-impl<Take: FnMut(MessageRef<'_>)> Opener<'_, Take> {
+impl<Take: FnMut(MessageRef<'_>)> PacketReader<'_, Take> {
     /// `depth` is the number of containers around `message`.
     fn open(&mut self, message: &[u8], depth: usize, compressed: bool) {
         if self.taken == MESSAGES_PER_PACKET_MAX {
@@ -173,10 +173,10 @@ fn decode_message<'a>(
         type_id::INDIRECT_PING => body::decode_indirect_ping(content).map(Message::IndirectPing),
         type_id::ACK => body::decode_ack(content).map(Message::Ack),
         type_id::SUSPECT => {
-            body::decode_accusation("suspect", content, filter).map(Message::Suspect)
+            body::decode_failure_report("suspect", content, filter).map(Message::Suspect)
         }
         type_id::ALIVE => body::decode_alive(content, filter).map(Message::Alive),
-        type_id::DEAD => body::decode_accusation("dead", content, filter).map(Message::Dead),
+        type_id::DEAD => body::decode_failure_report("dead", content, filter).map(Message::Dead),
         type_id::USER => Ok(Message::User(content)),
         type_id::NACK => body::decode_nack(content).map(Message::Nack),
         _ => Err(WireError::UnknownType { type_id }),
@@ -217,7 +217,7 @@ fn write_message<Name: AsRef<str>, Octets: AsRef<[u8]>>(
         }
         Message::Suspect(accusation) => {
             out.push(type_id::SUSPECT);
-            body::encode_accusation(out, cluster_name, accusation);
+            body::encode_failure_report(out, cluster_name, accusation);
         }
         Message::Alive(alive) => {
             out.push(type_id::ALIVE);
@@ -225,7 +225,7 @@ fn write_message<Name: AsRef<str>, Octets: AsRef<[u8]>>(
         }
         Message::Dead(accusation) => {
             out.push(type_id::DEAD);
-            body::encode_accusation(out, cluster_name, accusation);
+            body::encode_failure_report(out, cluster_name, accusation);
         }
         Message::User(content) => {
             out.push(type_id::USER);

@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use super::{
     ClusterFilter, body,
-    envelope::{Envelope, Protection, STREAM_HEADER_BYTES, SealedHead, StreamSide},
+    envelope::{Envelope, STREAM_HEADER_BYTES, SealedHead, StreamEncryption, StreamSide},
     error::{LabelProblem, StreamProblem, WireError},
     keyring::Key,
     limits::{DECOMPRESSED_STREAM_BYTES_MAX, PUSH_NODE_BYTES_MIN, STREAM_BYTES_MAX},
@@ -141,10 +141,10 @@ impl StreamDecoder {
     }
 
     /// Returns whether the message that was read was encrypted, and with which key.
-    pub fn protection(&self) -> Protection {
+    pub fn encryption(&self) -> StreamEncryption {
         self.opened
             .clone()
-            .map_or(Protection::None, Protection::Key)
+            .map_or(StreamEncryption::None, StreamEncryption::Key)
     }
 
     /// Returns the number of entries of a push/pull table that were skipped because they were
@@ -160,7 +160,7 @@ impl StreamDecoder {
 
     fn advance(&mut self, bytes: &[u8]) -> Result<StreamProgress, WireError> {
         if bytes.len() > STREAM_BYTES_MAX - self.buffer.len() {
-            return Err(too_large());
+            return Err(too_large_error());
         }
         self.buffer.extend_from_slice(bytes);
         loop {
@@ -172,7 +172,7 @@ impl StreamDecoder {
                 return Ok(StreamProgress::NeedMore);
             }
             let needed = match &mut self.stage {
-                Stage::Label => match self.take_label_off()? {
+                Stage::Label => match self.strip_label()? {
                     Some(needed) => needed,
                     None => {
                         self.stage = Stage::Envelope;
@@ -208,25 +208,27 @@ impl StreamDecoder {
                 }
                 Stage::Compressed(scanner) => match scan(scanner, &self.buffer, "compress")? {
                     Scan::Needs(needed) => needed,
-                    Scan::End(end) => return self.inflated(end),
+                    Scan::End(end) => return self.decode_compressed(end),
                 },
                 Stage::Message(reader) => {
                     match reader.read(&self.buffer, &self.filter, &mut self.entries)? {
-                        Read::Message(message) => return Ok(StreamProgress::Complete(message)),
-                        Read::Needs(needed) => needed,
+                        ReadProgress::Message(message) => {
+                            return Ok(StreamProgress::Complete(message));
+                        }
+                        ReadProgress::Needs(needed) => needed,
                     }
                 }
                 Stage::Ended => return Err(WireError::Stream(StreamProblem::Ended)),
             };
             if needed > STREAM_BYTES_MAX {
-                return Err(too_large());
+                return Err(too_large_error());
             }
             self.needed = needed;
         }
     }
 
     /// Removes the label from the buffer, or returns the number of bytes needed for that.
-    fn take_label_off(&mut self) -> Result<Option<usize>, LabelProblem> {
+    fn strip_label(&mut self) -> Result<Option<usize>, LabelProblem> {
         let end = match self.buffer[..] {
             [type_id::LABEL] => return Ok(Some(2)),
             [type_id::LABEL, 0, ..] => return Err(LabelProblem::Malformed),
@@ -242,7 +244,7 @@ impl StreamDecoder {
     }
 
     /// Decodes the compressed message that ends at `end`. The buffer must contain all of it.
-    fn inflated(&mut self, end: usize) -> Result<StreamProgress, WireError> {
+    fn decode_compressed(&mut self, end: usize) -> Result<StreamProgress, WireError> {
         let data = body::decode_compress(&self.buffer[1..end])?;
         let mut budget = DECOMPRESSED_STREAM_BYTES_MAX;
         let message = lzw::decompress(data, &mut budget).map_err(WireError::Compression)?;
@@ -254,8 +256,8 @@ impl StreamDecoder {
         };
         reader.bytes_total = Some(message.len());
         match reader.read(&message, &self.filter, &mut self.entries)? {
-            Read::Message(message) => Ok(StreamProgress::Complete(message)),
-            Read::Needs(_) => {
+            ReadProgress::Message(message) => Ok(StreamProgress::Complete(message)),
+            ReadProgress::Needs(_) => {
                 let available = message.len();
                 Err(WireError::Stream(StreamProblem::Truncated { available }))
             }
@@ -263,7 +265,7 @@ impl StreamDecoder {
     }
 }
 
-fn too_large() -> WireError {
+fn too_large_error() -> WireError {
     WireError::Stream(StreamProblem::TooLarge {
         max: STREAM_BYTES_MAX,
     })
@@ -303,7 +305,7 @@ enum Part {
     },
 }
 
-enum Read {
+enum ReadProgress {
     Message(StreamMessage),
     Needs(usize),
 }
@@ -330,19 +332,19 @@ impl Reader {
         input: &[u8],
         filter: &ClusterFilter,
         skipped: &mut SkippedEntries,
-    ) -> Result<Read, WireError> {
+    ) -> Result<ReadProgress, WireError> {
         loop {
             match &mut self.part {
                 Part::Head(type_id) => {
                     let type_id = *type_id;
                     let end = match scan(&mut self.scanner, input, head_structure(type_id))? {
                         Scan::End(end) => end,
-                        Scan::Needs(needed) => return Ok(Read::Needs(needed)),
+                        Scan::Needs(needed) => return Ok(ReadProgress::Needs(needed)),
                     };
                     let head = &input[self.at..end];
                     self.at = end;
                     if let Some(message) = self.read_head(type_id, head, filter)? {
-                        return Ok(Read::Message(message));
+                        return Ok(ReadProgress::Message(message));
                     }
                 }
                 Part::Entries {
@@ -358,7 +360,7 @@ impl Reader {
                 Part::Entries { left, table, .. } => {
                     let end = match scan(&mut self.scanner, input, "pushNodeState")? {
                         Scan::End(end) => end,
-                        Scan::Needs(needed) => return Ok(Read::Needs(needed)),
+                        Scan::Needs(needed) => return Ok(ReadProgress::Needs(needed)),
                     };
                     match body::decode_push_node(&input[self.at..end]) {
                         Ok(node) => table.nodes.push(node),
@@ -373,10 +375,10 @@ impl Reader {
                 }
                 Part::Content { bytes, table } => {
                     let Some(content) = input[self.at..].get(..*bytes) else {
-                        return Ok(Read::Needs(self.at + *bytes));
+                        return Ok(ReadProgress::Needs(self.at + *bytes));
                     };
                     let content = Bytes::copy_from_slice(content);
-                    return Ok(Read::Message(match table.take() {
+                    return Ok(ReadProgress::Message(match table.take() {
                         Some(mut table) => {
                             table.user_state = content;
                             StreamMessage::PushPull(table)

@@ -116,8 +116,8 @@ pub(crate) fn dead(node: &str, incarnation: u32, from: &str) -> Message {
     Message::Dead(accusation(node, incarnation, from))
 }
 
-fn accusation(node: &str, incarnation: u32, from: &str) -> Accusation {
-    Accusation {
+fn accusation(node: &str, incarnation: u32, from: &str) -> FailureReport {
+    FailureReport {
         incarnation,
         node: node.to_owned(),
         from: from.to_owned(),

@@ -10,7 +10,7 @@ async fn ask_and_close(to: &Handle, request: &[u8]) -> Vec<u8> {
     let mut stream = open(1, to, request).await;
     // The member may have closed the connection already.
     let _ = stream.shutdown().await;
-    until_end(&mut stream).await
+    read_until_closed(&mut stream).await
 }
 
 /// Joins a scripted peer that answers with `reply`. Returns the outcome and the request.
@@ -35,13 +35,13 @@ impl Delegate for JoinFlags {
 async fn reply_has_the_table_from_before_the_merge() {
     let (a, _events_rx) = start_a(|config| config.probe_interval = Duration::ZERO).await;
     ask(1, &a, &exchange(true, vec![entry("joiner", 5, 1)], "")).await;
-    see(&[&a], &["a", "joiner"]).await;
+    wait_for_members(&[&a], &["a", "joiner"]).await;
     // A restarted joiner learns its earlier incarnation from the reply.
     let nodes = vec![entry("joiner", 9, 1), entry("another", 1, 2)];
     let reply = read_table(&ask(1, &a, &exchange(true, nodes, "")).await);
     assert!(reply.nodes.contains(&entry("joiner", 5, 1)), "{reply:?}");
     assert_eq!(reply.nodes.len(), 2, "{reply:?}");
-    see(&[&a], &["a", "another", "joiner"]).await;
+    wait_for_members(&[&a], &["a", "another", "joiner"]).await;
     assert_eq!(a.members()[2].incarnation, 9);
 }
 
@@ -78,7 +78,7 @@ async fn another_cluster_gets_no_reply_and_is_not_merged() {
     for request in [&named, &nameless] {
         assert_eq!(ask(1, &a, request).await, b"");
     }
-    counted(&a, &[("cluster", 2)]).await;
+    wait_for_malformed_counts(&a, &[("cluster", 2)]).await;
     // The other cluster is also rejected when this node initiates the exchange.
     let (outcome, _) = join_script(&a, named.clone()).await;
     assert_eq!((outcome.contacted, outcome.errors.len()), (0, 1));
@@ -97,7 +97,7 @@ async fn message_shorter_than_declared_is_dropped() {
     for cut in [whole.len() - 1, whole.len() - 10, 30, 2] {
         assert_eq!(ask_and_close(&a, &whole[..cut]).await, b"", "{cut}");
     }
-    counted(&a, &[("stream", 4)]).await;
+    wait_for_malformed_counts(&a, &[("stream", 4)]).await;
     assert_eq!(a.members().len(), 1);
     assert_eq!(a.stats().node.merges, 0);
 }
@@ -148,10 +148,10 @@ async fn concurrent_exchanges_are_limited_to_32() {
     let is_full = || gate.waiting.load(Ordering::SeqCst) == 32;
     until("32 open exchanges", is_full).await;
     assert_eq!(ask(9, &a, &request).await, b"");
-    counted(&a, &[("stream_busy", 1)]).await;
+    wait_for_malformed_counts(&a, &[("stream_busy", 1)]).await;
     drop(opener);
     for stream in &mut streams {
-        read_table(&until_end(stream).await);
+        read_table(&read_until_closed(stream).await);
     }
     read_table(&ask(9, &a, &request).await);
 }
@@ -173,7 +173,7 @@ async fn stream_ping_is_answered_for_own_or_empty_name() {
         }
         until("two counted", || a.stats().stream_pings_for_others == 2).await;
         assert_eq!(a.stats().node.pings_for_others, 0);
-        counted(&a, &[]).await;
+        wait_for_malformed_counts(&a, &[]).await;
     }
 }
 
@@ -218,7 +218,7 @@ async fn message_by_stream_is_delivered_whole_or_not_at_all() {
     for request in [&user("")[..], &long, &short[..short.len() - 1]] {
         assert_eq!(ask_and_close(&a, request).await, b"");
     }
-    counted(&a, &[("stream", 2)]).await;
+    wait_for_malformed_counts(&a, &[("stream", 2)]).await;
     assert_eq!(ask(1, &a, &user("good")).await, b"");
     assert_eq!(next_message(&mut events_rx).await, "good");
 }
@@ -231,7 +231,7 @@ async fn error_reply_of_a_peer_is_reported() {
     assert_eq!(outcome.contacted, 0);
     let reason = &outcome.errors[0].1.reason;
     assert!(reason.contains("no  key"), "{reason}");
-    counted(&a, &[("stream_refused", 1)]).await;
+    wait_for_malformed_counts(&a, &[("stream_refused", 1)]).await;
 }
 
 #[tokio::test]
@@ -239,7 +239,7 @@ async fn empty_and_unknown_messages_get_no_reply() {
     let (a, _events_rx) = start(loopback("a")).await;
     assert_eq!(ask_and_close(&a, b"").await, b"");
     assert_eq!(ask(1, &a, b"\x63").await, b"");
-    counted(&a, &[("unknown_type", 1)]).await;
+    wait_for_malformed_counts(&a, &[("unknown_type", 1)]).await;
     assert_eq!(a.stats().streams_in, 2);
 }
 

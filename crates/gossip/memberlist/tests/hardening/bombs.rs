@@ -29,7 +29,7 @@ async fn compression_bombs_do_not_delay_acks() {
         a.stats().streams_in == u64::from(BOMBS)
     })
     .await;
-    acked(&peer, &a, 0).await;
+    ping_and_await_ack(&peer, &a, 0).await;
     // All at once: nothing else runs on this thread until the last message is complete.
     for stream in &streams {
         assert_eq!(stream.try_write(&[*last]).expect("written"), 1);
@@ -38,13 +38,13 @@ async fn compression_bombs_do_not_delay_acks() {
     while a.stats().streams_failed < BOMBS.into() {
         let begun = Instant::now();
         seq_no += 1;
-        acked(&peer, &a, seq_no).await;
+        ping_and_await_ack(&peer, &a, seq_no).await;
         tokio::time::sleep(10 * MS).await;
         slowest = slowest.max(begun.elapsed());
     }
     let allowed = one * BOMBS.into() * 2 / 5;
     assert!(slowest < allowed, "{slowest:?} of {allowed:?}");
-    counted(&a, &[("compression", BOMBS.into())]).await;
+    wait_for_malformed_counts(&a, &[("compression", BOMBS.into())]).await;
     assert_eq!(a.stats().streams_failed, u64::from(BOMBS));
 }
 
@@ -63,7 +63,7 @@ async fn retained_states_are_charged_at_inflated_size() {
         states.push(next_state(&mut events_rx).await.0);
     }
     assert_eq!(ask(4, &a, &state).await, b"");
-    counted(&a, &[("stream_budget", 1)]).await;
+    wait_for_malformed_counts(&a, &[("stream_budget", 1)]).await;
     drop(states.pop());
     assert_ne!(ask(5, &a, &state).await, b"", "room again");
     states.push(next_state(&mut events_rx).await.0);
@@ -73,7 +73,7 @@ async fn retained_states_are_charged_at_inflated_size() {
     assert_eq!(ask(6, &a, &state).await, b"");
     drop(parts);
     assert_ne!(ask(7, &a, &state).await, b"");
-    counted(&a, &[("stream_budget", 2)]).await;
+    wait_for_malformed_counts(&a, &[("stream_budget", 2)]).await;
 }
 
 /// A thousand messages may wait for a slow application: without a charge they would take a
@@ -91,13 +91,13 @@ async fn queued_messages_are_charged_at_inflated_size() {
         assert!(sent < 60, "{:?}", a.stats());
         ask(2, &a, &message).await;
     }
-    counted(&a, &[("stream_budget", 1)]).await;
+    wait_for_malformed_counts(&a, &[("stream_budget", 1)]).await;
     assert!(sent > 40, "{sent}");
     for _ in 1..sent {
         assert_eq!(next_message(&mut events_rx).await.len(), MIB);
     }
     ask(2, &a, &message).await;
-    counted(&a, &[("stream_budget", 1)]).await;
+    wait_for_malformed_counts(&a, &[("stream_budget", 1)]).await;
 }
 
 /// The declared values could still arrive, at one byte each, so only the timeout ends these
@@ -118,8 +118,8 @@ async fn declared_value_counts_reserve_no_memory() {
     let state = exchange(false, vec![], vec![1; MIB]);
     assert_ne!(ask(3, &a, &state).await, b"");
     for stream in &mut streams {
-        assert_eq!(until_end(stream).await, b"");
+        assert_eq!(read_until_closed(stream).await, b"");
     }
     // An array is not a structure, which is detected at once.
-    counted(&a, &[("msgpack", 2), ("stream_timeout", 10)]).await;
+    wait_for_malformed_counts(&a, &[("msgpack", 2), ("stream_timeout", 10)]).await;
 }

@@ -17,7 +17,7 @@ async fn flood(to: &Handle, datagrams: &[&[u8]], count: u64) {
     for (number, datagram) in (1..=count).zip(datagrams.iter().cycle()) {
         send(&sender, to, datagram).await;
         if number % WINDOW == 0 {
-            acked(&peer, to, number as u32).await;
+            ping_and_await_ack(&peer, to, number as u32).await;
         }
     }
 }
@@ -36,7 +36,7 @@ async fn flood_of_datagrams_is_counted_and_other_peers_are_answered() {
         acks == EACH + pings && stats.node.pings_for_others == EACH
     })
     .await;
-    counted(&a, &[("compound_table", EACH), ("unknown_type", EACH)]).await;
+    wait_for_malformed_counts(&a, &[("compound_table", EACH), ("unknown_type", EACH)]).await;
     let stats = a.stats();
     assert_eq!(stats.packets_in, 4 * EACH + pings);
     assert_eq!((stats.membership_queue, stats.user_queue), (0, 0));
@@ -47,9 +47,9 @@ async fn flood_causes_no_false_death() {
     let (a, mut a_events_rx) = start(loopback("a")).await;
     let (b, mut b_events_rx) = start(loopback("b")).await;
     join(&b, &a).await;
-    see(&[&a, &b], &["a", "b"]).await;
+    wait_for_members(&[&a, &b], &["a", "b"]).await;
     flood(&a, &[b"\x63", &encode(&ping(9, "a"))], 30_000).await;
-    probed(&[&a, &b]).await;
+    wait_for_probes(&[&a, &b]).await;
     assert_no_member_left(&mut a_events_rx);
     assert_no_member_left(&mut b_events_rx);
 }
@@ -72,8 +72,8 @@ async fn received_datagrams_of_a_flood_are_counted_once() {
         std::mem::replace(&mut read, a.stats().packets_in) == read
     })
     .await;
-    acked(&socket().await, &a, 1).await;
-    counted(&a, &[("unknown_type", a.stats().packets_in - 1)]).await;
+    ping_and_await_ack(&socket().await, &a, 1).await;
+    wait_for_malformed_counts(&a, &[("unknown_type", a.stats().packets_in - 1)]).await;
 }
 
 /// The queue for a slow application has a fixed size; each message beyond it is counted.
@@ -86,7 +86,7 @@ async fn slow_application_loses_only_counted_messages() {
     // Acks and membership events are not lost.
     let (b, _b_events_rx) = start(loopback("b")).await;
     join(&b, &a).await;
-    probed(&[&b]).await;
+    wait_for_probes(&[&b]).await;
     assert_eq!(b.stats().node.probes_failed, 0);
     let mut kept = 0;
     loop {

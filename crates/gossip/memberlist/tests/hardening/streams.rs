@@ -19,7 +19,7 @@ async fn drip(mut stream: TcpStream, bytes: Vec<u8>) -> Vec<u8> {
         }
         std::future::pending().await
     };
-    tokio::select! { reply = write => reply, reply = until_end(&mut from) => reply }
+    tokio::select! { reply = write => reply, reply = read_until_closed(&mut from) => reply }
 }
 
 #[tokio::test]
@@ -51,7 +51,7 @@ async fn slow_senders_are_closed_at_the_deadline() {
     );
     assert_eq!(senders.join_all().await, [b""; 5]);
     assert!((timeout..10 * timeout).contains(&begun.elapsed()));
-    counted(&a, &[("stream_timeout", 5)]).await;
+    wait_for_malformed_counts(&a, &[("stream_timeout", 5)]).await;
     assert_eq!((a.stats().streams_in, a.stats().streams_failed), (6, 5));
 }
 
@@ -74,15 +74,15 @@ async fn long_states_are_exchanged_in_every_envelope() {
         ([false, false], &[1], ""),
         ([true, true], &[1], "blue"),
     ] {
-        let [mut a, mut b] = ["a", "b"].map(|name| keyed(name, label, fills));
+        let [mut a, mut b] = ["a", "b"].map(|name| keyed_config(name, label, fills));
         [a.compression, b.compression] = compression;
         let (a, mut a_events_rx) = start_with(a, state.clone()).await;
         let (b, mut b_events_rx) = start_with(b, state.clone()).await;
         join(&a, &b).await;
-        see(&[&a, &b], &["a", "b"]).await;
+        wait_for_members(&[&a, &b], &["a", "b"]).await;
         for (member, events_rx) in [(&a, &mut a_events_rx), (&b, &mut b_events_rx)] {
             assert_eq!(next_state(events_rx).await, (state.0.clone(), true));
-            counted(member, &[]).await;
+            wait_for_malformed_counts(member, &[]).await;
         }
     }
 }
@@ -96,7 +96,7 @@ async fn stalled_reader_is_closed_at_the_deadline() {
     let (a, _events_rx) = start_with(config, Arc::new(State(vec![0; 16 * MIB].into()))).await;
     let request = exchange(false, vec![entry("phantom", 1, 1)], "");
     let _stream = open(2, &a, &request).await;
-    counted(&a, &[("stream_timeout", 1)]).await;
+    wait_for_malformed_counts(&a, &[("stream_timeout", 1)]).await;
     // The state of a peer that does not read the whole reply is not merged.
     assert_eq!((a.members().len(), a.stats().exchanges_in), (1, 0));
 }
@@ -119,11 +119,11 @@ async fn connection_above_the_limit_is_closed_at_once() {
         (1, INBOUND_MAX)
     );
     // Datagrams are not affected.
-    acked(&socket().await, &a, 1).await;
+    ping_and_await_ack(&socket().await, &a, 1).await;
     streams.pop();
     let ping = stream_ping("a");
     let served = async { while ask(200, &a, &ping).await.is_empty() {} };
-    in_time("room again", served).await;
+    with_timeout("room again", served).await;
     assert_eq!(a.stats().streams_failed, 0);
 }
 
@@ -158,7 +158,7 @@ async fn member_answers_again_after_a_flood_of_connections() {
     })
     .await;
     let served = async { while ask(2, &a, &ping).await.is_empty() {} };
-    in_time("the places are free", served).await;
+    with_timeout("the places are free", served).await;
 }
 
 #[tokio::test]
@@ -171,9 +171,9 @@ async fn invalid_entries_of_a_table_are_skipped_and_counted() {
         assert_ne!(ask(2, &a, &request).await, b"");
         until("skipped", || a.stats().entries_skipped == 2 * round).await;
     }
-    see(&[&a], &["a", "valid"]).await;
+    wait_for_members(&[&a], &["a", "valid"]).await;
     until("merged", || a.stats().node.merges == 2).await;
-    counted(&a, &[]).await;
+    wait_for_malformed_counts(&a, &[]).await;
 }
 
 /// Sends the longest possible table to a member with a limit of a hundred.
@@ -190,7 +190,7 @@ async fn longest_table_fills_only_the_member_limit() {
     let (request, peer) = (exchange(false, nodes.collect(), ""), socket().await);
     let pings = async {
         for seq_no in 0..20 {
-            acked(&peer, &a, seq_no).await;
+            ping_and_await_ack(&peer, &a, seq_no).await;
         }
     };
     assert_ne!(tokio::join!(ask(2, &a, &request), pings).0, b"");
@@ -221,11 +221,11 @@ async fn traffic_from_outside_the_allowed_networks_is_dropped() {
     until("datagrams", || a.stats().packets_not_allowed == 3).await;
     until("streams", || a.stats().streams_not_allowed == 2).await;
     assert_eq!((a.stats().streams_in, a.stats().exchanges_in), (0, 0));
-    counted(&a, &[]).await;
+    wait_for_malformed_counts(&a, &[]).await;
     // Peers in allowed networks are served as usual, and their message is the first one.
     let (b, _b_events_rx) = start(loopback("b")).await;
     join(&b, &a).await;
-    see(&[&a, &b], &["a", "b"]).await;
+    wait_for_members(&[&a, &b], &["a", "b"]).await;
     b.broadcast(None, "allowed".into());
     assert_eq!(next_message(&mut events_rx).await, "allowed");
     assert!(outsider.try_recv(&mut [0; 64]).is_err(), "unexpected reply");

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use memberlist::node::Node;
 use memberlist::sim::{Catalogue, Faults, HostId, Rules, suspicion_span};
 use memberlist::wire::encode_message;
-use memberlist::wire::message::{Accusation, Alive, Message, NodeState, RawIp, Versions};
+use memberlist::wire::message::{Alive, FailureReport, Message, NodeState, RawIp, Versions};
 use rand::RngExt;
 use rand::seq::SliceRandom;
 use rand_pcg::Pcg64Mcg;
@@ -306,7 +306,7 @@ impl ScenarioRun {
             leaver: Some(name(leaver)),
             ..Rules::default()
         });
-        self.network.with(leaver, Node::leave);
+        self.network.with_node(leaver, Node::leave);
         self.network.tally_mut().leaves += 1;
         let bound = 15 * self.options.config.gossip_interval + SECOND;
         let (condition, state) = ("the leave everywhere", Some(NodeState::Left));
@@ -502,7 +502,7 @@ impl ScenarioRun {
             return Ok(());
         }
         for &seed in &seeds {
-            self.network.with(seed, Node::leave);
+            self.network.with_node(seed, Node::leave);
             self.run_for(2 * SECOND)?;
             self.network.crash(seed);
         }
@@ -563,7 +563,7 @@ impl ScenarioRun {
         self.wait("P16 user data", bound, "a record everywhere", |network| {
             live.iter().all(|id| {
                 let catalogue = network.application(*id);
-                catalogue.and_then(|catalogue| catalogue.stamp(key)) >= Some(stamp)
+                catalogue.and_then(|catalogue| catalogue.version(key)) >= Some(stamp)
             })
         })
     }
@@ -592,7 +592,7 @@ impl ScenarioRun {
         let conflicts = self.network.tally().conflicts - before;
         self.network.crash(id);
         if let Some(checker) = self.network.checker_mut() {
-            checker.runs(&name(owner));
+            checker.mark_running(&name(owner));
         }
         if conflicts == 0 {
             return Err(("P19 takeover", "no conflict was counted".to_owned()));
@@ -692,7 +692,7 @@ impl ScenarioRun {
 }
 
 fn suspect(about: HostId, incarnation: u32, from: &str) -> Message {
-    Message::Suspect(Accusation {
+    Message::Suspect(FailureReport {
         incarnation,
         node: name(about),
         from: from.to_owned(),
@@ -700,7 +700,7 @@ fn suspect(about: HostId, incarnation: u32, from: &str) -> Message {
 }
 
 fn dead(about: HostId, incarnation: u32) -> Message {
-    Message::Dead(Accusation {
+    Message::Dead(FailureReport {
         incarnation,
         node: name(about),
         from: "accuser".to_owned(),

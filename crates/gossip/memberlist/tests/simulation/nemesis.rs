@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use memberlist::sim::HostId;
-use memberlist::wire::message::{Accusation, Alive, Message, RawIp, Versions};
+use memberlist::wire::message::{Alive, FailureReport, Message, RawIp, Versions};
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 
@@ -125,7 +125,7 @@ impl ScenarioRun {
             NemesisAction::Restart => self.restart_crashed_host(false),
             NemesisAction::Move => self.restart_crashed_host(true),
             NemesisAction::Leave => {
-                self.network.with(id, memberlist::node::Node::leave);
+                self.network.with_node(id, memberlist::node::Node::leave);
                 self.network.tally_mut().leaves += 1;
                 self.left.insert(id, self.network.elapsed());
             }
@@ -183,12 +183,12 @@ impl ScenarioRun {
         let node = name(about);
         let from = name(self.rng.random_range(0..self.options.hosts));
         let message = match self.rng.random_range(0..5) {
-            0 => Message::Suspect(Accusation {
+            0 => Message::Suspect(FailureReport {
                 incarnation,
                 node,
                 from,
             }),
-            1 if from != node => Message::Dead(Accusation {
+            1 if from != node => Message::Dead(FailureReport {
                 incarnation,
                 node,
                 from,

@@ -80,7 +80,7 @@ impl Scenario {
         let mut network = Network::new(self.seed, Instant::now());
         network.set_checker(Checker::new(self.options.damages()));
         network.set_recording(false);
-        network.set_brief(self.options.brief);
+        network.set_omit_tables(self.options.brief);
         let mut run = ScenarioRun {
             network,
             options: self.options,
@@ -373,7 +373,7 @@ impl ScenarioRun {
             }
             for id in self.live() {
                 let catalogue = self.network.application(id);
-                if catalogue.and_then(|catalogue| catalogue.stamp(key)) < Some(*stamp) {
+                if catalogue.and_then(|catalogue| catalogue.version(key)) < Some(*stamp) {
                     let detail = format!("{} lacks record {key}@{stamp}", name(id));
                     return Err(("P16 user data", detail));
                 }
@@ -400,7 +400,7 @@ impl ScenarioRun {
         self.written.insert(key.to_owned(), version);
         self.network.tally_mut().writes += 1;
         self.network
-            .with(id, |node, _| node.broadcast(Some(key.to_owned()), record));
+            .with_node(id, |node, _| node.broadcast(Some(key.to_owned()), record));
         self.stamp
     }
 
@@ -408,9 +408,9 @@ impl ScenarioRun {
     pub(super) fn forge(&mut self, to: HostId, message: &Message) {
         if let Some(checker) = self.network.checker_mut() {
             match message {
-                Message::Suspect(word) => checker.forged(&word.node, word.incarnation),
-                Message::Dead(word) => checker.forged(&word.node, word.incarnation),
-                Message::Alive(word) => checker.forged(&word.node, word.incarnation),
+                Message::Suspect(word) => checker.record_forged(&word.node, word.incarnation),
+                Message::Dead(word) => checker.record_forged(&word.node, word.incarnation),
+                Message::Alive(word) => checker.record_forged(&word.node, word.incarnation),
                 _ => {}
             }
         }

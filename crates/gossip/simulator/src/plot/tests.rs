@@ -162,9 +162,9 @@ fn full_report_has_two_panels_with_marks_and_ticks() {
 #[test]
 fn share_that_is_never_reached_has_no_mark() {
     let mut recorder = SpreadRecorder::new(100);
-    recorder.changed(Duration::ZERO).unwrap();
+    recorder.record_change(Duration::ZERO).unwrap();
     for _ in 0..60 {
-        recorder.heard(0, Duration::from_millis(20));
+        recorder.record_arrival(0, Duration::from_millis(20));
     }
     let report = Report {
         spread: recorder.spread(),
@@ -189,7 +189,7 @@ fn empty_panels_show_the_reason() {
     assert!(has(&labels, "no traffic was sampled"), "{labels:?}");
 
     let mut recorder = SpreadRecorder::new(3);
-    recorder.changed(Duration::ZERO).unwrap();
+    recorder.record_change(Duration::ZERO).unwrap();
     report.spread = recorder.spread();
     let labels = texts(&report);
     assert!(has(&labels, "no host heard of a change"), "{labels:?}");

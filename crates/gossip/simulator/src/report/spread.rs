@@ -48,7 +48,7 @@ impl SpreadRecorder {
     }
 
     /// Records a change made at `at` and returns its number; `None` if there are `CHANGES_MAX` changes already.
-    pub fn changed(&mut self, at: Duration) -> Option<usize> {
+    pub fn record_change(&mut self, at: Duration) -> Option<usize> {
         let number = self.changes.len();
         (number < CHANGES_MAX).then(|| {
             self.changes.push((at, Delays::default()));
@@ -60,7 +60,7 @@ impl SpreadRecorder {
     ///
     /// # Panics
     /// If the simulation miscounts: the change is unknown or later than `at`, or has reached every host already.
-    pub fn heard(&mut self, change: usize, at: Duration) {
+    pub fn record_arrival(&mut self, change: usize, at: Duration) {
         let (made, delays) = &mut self.changes[change];
         assert!(
             at >= *made && delays.count < self.hosts_to_reach,
@@ -85,7 +85,7 @@ impl SpreadRecorder {
             hosts_to_reach: self.hosts_to_reach as usize,
             heard: self.all.count,
             missing: pairs - self.all.count,
-            quantiles_ms: quantiles(self.all.count, |rank| self.all.of_rank_ns(rank)),
+            quantiles_ms: quantiles(self.all.count, |rank| self.all.delay_at_rank_ns(rank)),
             changes_everywhere: everywhere_ns.len(),
             everywhere_ms: quantiles(everywhere_ns.len() as u64, |rank| {
                 everywhere_ns.get(rank as usize - 1).copied()
@@ -98,7 +98,7 @@ impl SpreadRecorder {
     fn slowest(&self) -> Option<SlowestChange> {
         let half = self.hosts_to_reach.div_ceil(2);
         let (number, delays, half_ns) = (self.changes.iter().enumerate())
-            .map(|(number, (_, delays))| (number, delays, delays.of_rank_ns(half)))
+            .map(|(number, (_, delays))| (number, delays, delays.delay_at_rank_ns(half)))
             .max_by_key(|(_, delays, half_ns)| (half_ns.unwrap_or(u64::MAX), delays.max_ns))?;
         Some(SlowestChange {
             change: number,
@@ -131,7 +131,7 @@ impl Delays {
 
     /// Returns an upper bound for the delay with this rank, from 1: the edge of its bucket, but at most the longest
     /// delay, which is known exactly. `None` if there are fewer delays.
-    fn of_rank_ns(&self, rank: u64) -> Option<u64> {
+    fn delay_at_rank_ns(&self, rank: u64) -> Option<u64> {
         let mut seen = 0;
         let bucket = self.buckets.iter().position(|count| {
             seen += u64::from(*count);

@@ -10,13 +10,13 @@ pub(crate) fn sample() -> Report {
     let mut recorder = SpreadRecorder::new(999);
     for change in 0..20 {
         let at = Duration::from_secs(60 + change as u64);
-        recorder.changed(at).unwrap();
+        recorder.record_change(at).unwrap();
         for host in 0..999_u64 {
             // A rising curve with a tail: most hosts receive a change within half a second, a few
             // after seconds.
             let place = (host as f64 + 0.5) / 999.0;
             let delay = 0.12 * (place / (1.0 - place)).powf(0.35) + 0.002 * change as f64;
-            recorder.heard(change, at + Duration::from_secs_f64(delay));
+            recorder.record_arrival(change, at + Duration::from_secs_f64(delay));
         }
     }
     let traffic = (1..=120).map(|second| {
@@ -75,10 +75,10 @@ const MS: Duration = Duration::from_millis(1);
 #[test]
 fn quantiles_on_the_edges_of_buckets_are_exact() {
     let mut recorder = SpreadRecorder::new(1_000);
-    recorder.changed(MS * 500).unwrap();
+    recorder.record_change(MS * 500).unwrap();
     for tenths in 1..=1_000_u32 {
         let at = MS * 500 + MS * tenths / 10;
-        recorder.heard(0, at);
+        recorder.record_arrival(0, at);
     }
     let spread = recorder.spread().unwrap();
     let quantiles = Quantiles {
@@ -97,13 +97,13 @@ fn quantiles_on_the_edges_of_buckets_are_exact() {
 #[test]
 fn hosts_without_the_change_are_missing_and_not_in_quantiles() {
     let mut recorder = SpreadRecorder::new(4);
-    recorder.changed(MS).unwrap();
-    recorder.changed(MS).unwrap();
-    recorder.changed(MS).unwrap();
+    recorder.record_change(MS).unwrap();
+    recorder.record_change(MS).unwrap();
+    recorder.record_change(MS).unwrap();
     for delay in [2, 3, 4, 250] {
-        recorder.heard(0, MS + MS * delay);
+        recorder.record_arrival(0, MS + MS * delay);
     }
-    recorder.heard(1, MS + MS * 9);
+    recorder.record_arrival(1, MS + MS * 9);
     let spread = recorder.spread().unwrap();
     assert_eq!((spread.changes, spread.heard, spread.missing), (3, 5, 7));
     assert_eq!(spread.changes_everywhere, 1);
@@ -127,9 +127,9 @@ fn hosts_without_the_change_are_missing_and_not_in_quantiles() {
 fn slowest_change_is_chosen_by_median() {
     let mut recorder = SpreadRecorder::new(2);
     for delays in [[1, 90], [5, 6], [2, 3]] {
-        let change = recorder.changed(MS).unwrap();
+        let change = recorder.record_change(MS).unwrap();
         for delay in delays {
-            recorder.heard(change, MS + MS * delay);
+            recorder.record_arrival(change, MS + MS * delay);
         }
     }
     let slowest = SlowestChange {
@@ -149,7 +149,7 @@ fn no_records_give_no_spread() {
 #[test]
 fn change_that_no_host_received_has_no_quantiles() {
     let mut recorder = SpreadRecorder::new(5);
-    recorder.changed(MS).unwrap();
+    recorder.record_change(MS).unwrap();
     let spread = recorder.spread().unwrap();
     assert_eq!((spread.heard, spread.missing), (0, 5));
     assert_eq!((spread.quantiles_ms, spread.everywhere_ms), (None, None));
@@ -161,34 +161,34 @@ fn change_that_no_host_received_has_no_quantiles() {
 #[should_panic(expected = "invariant")]
 fn arrival_before_its_change_is_a_miscount() {
     let mut recorder = SpreadRecorder::new(1);
-    recorder.changed(MS * 5).unwrap();
-    recorder.heard(0, MS);
+    recorder.record_change(MS * 5).unwrap();
+    recorder.record_arrival(0, MS);
 }
 
 #[test]
 #[should_panic(expected = "invariant")]
 fn more_arrivals_than_hosts_are_a_miscount() {
     let mut recorder = SpreadRecorder::new(1);
-    recorder.changed(MS).unwrap();
-    recorder.heard(0, MS);
-    recorder.heard(0, MS);
+    recorder.record_change(MS).unwrap();
+    recorder.record_arrival(0, MS);
+    recorder.record_arrival(0, MS);
 }
 
 #[test]
 fn changes_are_bounded() {
     let mut recorder = SpreadRecorder::new(1);
     for change in 0..CHANGES_MAX {
-        assert_eq!(recorder.changed(MS), Some(change));
+        assert_eq!(recorder.record_change(MS), Some(change));
     }
-    assert_eq!(recorder.changed(MS), None);
+    assert_eq!(recorder.record_change(MS), None);
 }
 
 #[test]
 fn delay_of_any_length_is_recorded() {
     let mut recorder = SpreadRecorder::new(2);
-    recorder.changed(Duration::ZERO).unwrap();
-    recorder.heard(0, Duration::ZERO);
-    recorder.heard(0, Duration::MAX);
+    recorder.record_change(Duration::ZERO).unwrap();
+    recorder.record_arrival(0, Duration::ZERO);
+    recorder.record_arrival(0, Duration::MAX);
     let quantiles = recorder.spread().unwrap().quantiles_ms.unwrap();
     assert_eq!(quantiles.p50, 0.1);
     assert_eq!(quantiles.max, u64::MAX as f64 / 1e6);
@@ -198,16 +198,16 @@ fn delay_of_any_length_is_recorded() {
 fn sample_has_mean_and_nearest_rank_over_hosts() {
     let mut bytes: Vec<u64> = (1..=200).rev().collect();
     let second = Duration::from_secs(1);
-    let sample = TrafficSample::of_window(second * 3, second * 2, &mut bytes).unwrap();
+    let sample = TrafficSample::from_window(second * 3, second * 2, &mut bytes).unwrap();
     let load = Load {
         mean: 50.25,
         p99: 99.0,
         max: 100.0,
     };
     assert_eq!((sample.at_s, sample.bytes_per_host_per_s), (3.0, load));
-    assert_eq!(TrafficSample::of_window(second, second, &mut []), None);
+    assert_eq!(TrafficSample::from_window(second, second, &mut []), None);
     assert_eq!(
-        TrafficSample::of_window(second, Duration::ZERO, &mut [1]),
+        TrafficSample::from_window(second, Duration::ZERO, &mut [1]),
         None
     );
 }
@@ -222,8 +222,8 @@ fn json_has_the_fields_in_order() {
         max: 3.0,
     };
     let mut recorder = SpreadRecorder::new(2);
-    recorder.changed(MS).unwrap();
-    recorder.heard(0, MS * 3);
+    recorder.record_change(MS).unwrap();
+    recorder.record_arrival(0, MS * 3);
     report.spread = recorder.spread();
     expect![[r#"
         {
@@ -314,9 +314,9 @@ proptest! {
     ) {
         let hosts = u32::try_from(delays_ns.len()).unwrap() + silent;
         let mut recorder = SpreadRecorder::new(hosts);
-        recorder.changed(MS).unwrap();
+        recorder.record_change(MS).unwrap();
         for delay in &delays_ns {
-            recorder.heard(0, MS + Duration::from_nanos(*delay));
+            recorder.record_arrival(0, MS + Duration::from_nanos(*delay));
         }
         let spread = recorder.spread().unwrap();
         let mut sorted = delays_ns;

@@ -1,5 +1,5 @@
-//! The prober and the follower of a simulated agent. They run the shipped [`Decision`] and
-//! [`SourceChoice`]; their connections model only the latency of real ones, and carry no bytes.
+//! The prober and the follower of a simulated agent. They run the shipped [`AttachmentMachine`] and
+//! [`SourceSelector`]; their connections model only the latency of real ones, and carry no bytes.
 
 use std::{
     net::SocketAddr,
@@ -10,17 +10,17 @@ use std::{
 use cluster_state::{
     attachment_state::Attachment,
     detached::{
-        Action, Decision, Observation, Peer, ProbeCounts, Purpose, change_feed,
-        source_choice::{Candidate, Candidates, SourceChoice},
+        Action, AttachmentContext, AttachmentMachine, Peer, ProbeCounts, TestPurpose, change_feed,
+        source_selection::{Candidate, Candidates, SourceSelector},
     },
     reachability::{REPORT_TIMEOUT, ReachReport, Tester},
-    sync::anti_entropy::{MessageHeader, Position},
+    sync::anti_entropy::{FeedPosition, MessageHeader},
 };
 use memberlist::{node::StreamRequest, sim::HostId};
 use rand_pcg::Pcg64Mcg;
 
 use super::machines::Machines;
-use crate::formation::name;
+use crate::simulated_cluster::name;
 
 /// Time until a connection fails.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -29,13 +29,13 @@ const CURRENT_FOR: Duration = Duration::from_secs(9);
 
 pub(super) struct Tasks {
     id: HostId,
-    pub(super) decision: Decision,
+    pub(super) decision: AttachmentMachine,
     /// Results of requests, with the times of their arrival.
-    reports: Vec<(Instant, Peer, Purpose, Option<ReachReport>)>,
+    reports: Vec<(Instant, Peer, TestPurpose, Option<ReachReport>)>,
     unreaching: Vec<SocketAddr>,
-    choice: SourceChoice,
+    choice: SourceSelector,
     source: Option<Candidate>,
-    position: Position,
+    position: FeedPosition,
     fetch_at: Instant,
     current_until: Instant,
 }
@@ -45,12 +45,12 @@ impl Tasks {
         let now = now(machines);
         Self {
             id,
-            decision: Decision::new(observe(machines, id, true), now),
+            decision: AttachmentMachine::new(observe(machines, id, true), now),
             reports: Vec::new(),
             unreaching: Vec::new(),
-            choice: SourceChoice::default(),
+            choice: SourceSelector::default(),
             source: None,
-            position: Position::default(),
+            position: FeedPosition::default(),
             fetch_at: now,
             current_until: now,
         }
@@ -87,11 +87,11 @@ impl Tasks {
                 Action::Change(attachment) => {
                     machines
                         .network
-                        .with(self.id, |node, now| match attachment {
+                        .with_node(self.id, |node, now| match attachment {
                             Attachment::Detached => node.detach(now),
                             _ => node.attach(now),
                         });
-                    self.choice = SourceChoice::default();
+                    self.choice = SourceSelector::default();
                     self.source = None;
                 }
                 Action::Join(address) => {
@@ -117,7 +117,7 @@ impl Tasks {
             false => (CONNECT_TIMEOUT, Some("no answer".to_owned())),
         };
         let theirs = observe(machines, peer, true);
-        let tester = Tester::of(&theirs.catalog, &theirs.members);
+        let tester = Tester::from_catalog(&theirs.catalog, &theirs.members);
         let address = machines.network.addr(self.id);
         (delay, Some(ReachReport::new(address, error, Some(tester))))
     }
@@ -131,7 +131,7 @@ impl Tasks {
         if self.source.is_none() {
             let seeds = machines.network.node(self.id).unwrap().seeds();
             self.source = self.choice.choose(self.candidates(machines), &seeds, rng);
-            self.position = Position::default();
+            self.position = FeedPosition::default();
         }
         let source = self.source.take();
         let Some(source) = source.filter(|source| self.fetch(machines, source.0).is_some()) else {
@@ -139,7 +139,10 @@ impl Tasks {
             return;
         };
         self.current_until = now(machines) + CURRENT_FOR;
-        if self.choice.keeps(source, self.candidates(machines), rng) {
+        if self
+            .choice
+            .should_keep(source, self.candidates(machines), rng)
+        {
             self.source = Some(source);
         }
     }
@@ -149,12 +152,12 @@ impl Tasks {
         let source = self.connect(machines, address)?;
         let network = &mut machines.network;
         network.node(source).filter(|node| !node.is_detached())?;
-        let members = network.with(source, |node, _| node.table_digest())?;
+        let members = network.with_node(source, |node, _| node.table_digest())?;
         let host = network
             .application(source)
             .filter(|host| host.has_joined())?;
         let catalog = host.snapshot();
-        let position = Position {
+        let position = FeedPosition {
             root: catalog.digest.root(),
             version: catalog.version,
             members,
@@ -163,16 +166,17 @@ impl Tasks {
         if position == self.position {
             return Some(());
         }
-        let header = MessageHeader::of(catalog, machines.clock.epoch.plus(network.elapsed()));
-        let news = change_feed::news(None, catalog, position).encode(&header);
+        let header =
+            MessageHeader::from_snapshot(catalog, machines.clock.epoch.plus(network.elapsed()));
+        let news = change_feed::build_update(None, catalog, position).encode(&header);
         let table = network.node(source)?.table_for_copy();
-        network.with(self.id, |node, now| {
+        network.with_node(self.id, |node, now| {
             node.admit_reply(now, address, &table).ok()?;
             Some(node.copy_table(now, table.nodes))
         })??;
         let attachment = self.decision.attachment();
         network.with_application(self.id, |host, now, node| {
-            host.fetched(&news, attachment, now, node)
+            host.merge_fetched(&news, attachment, now, node)
         });
         self.position = position;
         Some(())
@@ -183,15 +187,15 @@ fn now(machines: &Machines) -> Instant {
     machines.clock.start + machines.network.elapsed()
 }
 
-fn observe(machines: &Machines, id: HostId, is_current: bool) -> Observation {
+fn observe(machines: &Machines, id: HostId, is_current: bool) -> AttachmentContext {
     let network = &machines.network;
     let node = network.node(id).unwrap();
     let counters = node.counters();
-    Observation {
+    AttachmentContext {
         address: network.addr(id),
         catalog: Arc::new(network.application(id).unwrap().snapshot().clone()),
         members: Arc::new(node.members()),
-        lost: node.lost(now(machines)),
+        lost: node.lost_members(now(machines)),
         // The driver also counts incoming connections, which only keep or make a host a member.
         counts: ProbeCounts {
             acks: counters.probes_succeeded + counters.probes_answered_by_tcp_only,

@@ -19,7 +19,7 @@ use rand_pcg::Pcg64Mcg;
 use routes::{Router, View};
 
 use super::{SECOND, machines::Machines, pick, seeds};
-use crate::formation::{instance, name};
+use crate::simulated_cluster::{instance, name};
 
 /// Resolution of timers and delays.
 const STEP: Duration = Duration::from_millis(100);
@@ -31,7 +31,7 @@ const FILES: &str = "shop/files";
 
 /// Number of events of each kind.
 type Counts = BTreeMap<&'static str, u64>;
-type Event = Box<dyn FnOnce(&mut World)>;
+type Event = Box<dyn FnOnce(&mut LockSimulation)>;
 
 /// The in-memory state that a host loses when its agent stops.
 struct Agent {
@@ -48,7 +48,7 @@ enum Outage {
     PowerCut,
 }
 
-struct World {
+struct LockSimulation {
     seed: u64,
     rng: Pcg64Mcg,
     machines: Machines,
@@ -69,7 +69,7 @@ struct World {
     log: Vec<String>,
 }
 
-impl World {
+impl LockSimulation {
     fn new(seed: u64) -> Self {
         let mut rng = Pcg64Mcg::seed_from_u64(seed);
         let hosts = rng.random_range(2..=5);
@@ -208,7 +208,7 @@ impl World {
         if outage == Outage::Leave {
             let network = &mut self.machines.network;
             network.with_application(id, |host, now, node| host.announce_leave(now, node));
-            network.with(id, |node, now| node.leave(now));
+            network.with_node(id, |node, now| node.leave(now));
             self.run_for(SECOND);
         }
         self.machines.stop(id);
@@ -293,7 +293,7 @@ impl World {
             routes: Arc::new(agent.router.follow(catalog).clone()),
             host: Arc::new(host),
             is_routing,
-            ..View::of(catalog.clone())
+            ..View::from_snapshot(catalog.clone())
         });
         true
     }
@@ -338,7 +338,7 @@ impl World {
 }
 
 fn run(seed: u64) -> Counts {
-    let mut world = World::new(seed);
+    let mut world = LockSimulation::new(seed);
     world.is_busy = true;
     world.loss = *pick(&mut world.rng, &[0.0, 0.02, 0.1]);
     for _ in 0..world.rng.random_range(8..20) {
@@ -354,8 +354,11 @@ fn run(seed: u64) -> Counts {
             world.restart(id);
         }
     }
-    world.run_until("the end of all jobs and locks", World::locks_are_free);
-    world.run_until("agreement on the homes", World::homes_agree);
+    world.run_until(
+        "the end of all jobs and locks",
+        LockSimulation::locks_are_free,
+    );
+    world.run_until("agreement on the homes", LockSimulation::homes_agree);
     world.counts
 }
 

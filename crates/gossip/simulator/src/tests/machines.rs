@@ -12,13 +12,13 @@ use memberlist::sim::{Faults, HostId, Network};
 
 use super::SECOND;
 use crate::{
-    formation::{instance, name},
-    host::{Host, HostSettings, WallClock},
+    host::{HostSettings, SimulatedHost, WallClock},
+    simulated_cluster::{instance, name},
     watch::SpreadWatch,
 };
 
 pub(super) struct Machines {
-    pub(super) network: Network<Host>,
+    pub(super) network: Network<SimulatedHost>,
     pub(super) clock: WallClock,
     /// The state directory of each host.
     pub(super) stored: Vec<Option<KnownMembers>>,
@@ -32,7 +32,7 @@ impl Machines {
             epoch: Timestamp::EPOCH.plus(1_800_000_000 * SECOND),
             ahead_ns: 0,
         };
-        let mut network = Network::of_applications(seed, clock.start);
+        let mut network = Network::with_applications(seed, clock.start);
         network.set_recording(false);
         network.set_faults(Faults {
             loss,
@@ -41,7 +41,7 @@ impl Machines {
         for id in 0..count {
             let mut config = Network::config(name(id), id);
             config.membership = has_identities.then_some(member_meta::MEMBERSHIP);
-            config.lazy_push = Some(member_meta::is_ours);
+            config.lazy_push = Some(member_meta::is_agent);
             config.compression = false;
             network.add(config).unwrap();
             network.crash(id);
@@ -54,11 +54,11 @@ impl Machines {
     }
 
     pub(super) fn stop(&mut self, id: HostId) {
-        self.network.with(id, |node, now| {
+        self.network.with_node(id, |node, now| {
             self.stored[id]
                 .as_mut()
                 .unwrap()
-                .update(&node.members(), node.lost(now));
+                .update(&node.members(), node.lost_members(now));
         });
         self.network.crash(id);
     }
@@ -102,7 +102,7 @@ impl Machines {
                 monotonic: clock.start,
             },
         );
-        let host = Host::established(
+        let host = SimulatedHost::established(
             settings,
             replica,
             (0..instances)
@@ -112,7 +112,7 @@ impl Machines {
         );
         self.network.set_application(id, host);
         self.network.restart(id).unwrap();
-        self.network.with(id, |node, now| {
+        self.network.with_node(id, |node, now| {
             node.set_seeds(now, &seeds);
             node.add_lost(now, members.lost());
         });

@@ -10,7 +10,7 @@ use rand::{RngExt, SeedableRng, seq::IndexedRandom};
 use rand_pcg::Pcg64Mcg;
 
 use super::{SECOND, detachment::Tasks, machines::Machines, seeds};
-use crate::formation::name;
+use crate::simulated_cluster::name;
 
 const STEP: Duration = Duration::from_millis(100);
 /// Time from the repair until all hosts are one cluster.

@@ -13,7 +13,7 @@ use rand::{
 use rand_pcg::Pcg64Mcg;
 
 use super::{CALM, SECOND, machines::Machines, seeds};
-use crate::formation::name;
+use crate::simulated_cluster::name;
 
 const HOSTS: usize = 12;
 /// Hosts below this number can be seeds: even ones in cluster 0, odd ones in cluster 1.

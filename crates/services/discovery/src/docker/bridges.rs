@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
-use docker::{Container, DockerClient, EngineEndpoint, EngineError, within};
+use docker::{Container, DockerClient, EngineEndpoint, EngineError, with_timeout};
 use ipnet::Ipv4Net;
 
 use net::resolver::Resolver;
@@ -29,7 +29,7 @@ pub async fn bridge_networks(
     resolver: &Resolver,
     timeout: Duration,
 ) -> Result<BridgeNetworks, EngineError> {
-    within(timeout, list(endpoint, resolver)).await
+    with_timeout(timeout, list(endpoint, resolver)).await
 }
 
 async fn list(

@@ -2,14 +2,14 @@
 
 use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, time::Duration};
 
-use docker::{Container, DockerClient, EngineEndpoint, EngineError, within};
+use docker::{Container, DockerClient, EngineEndpoint, EngineError, with_timeout};
 use serde_json::json;
 
 use super::{
     bridges::BRIDGE,
-    choice::has_override,
-    correction::{Correction, is_of_scheduler},
-    run_line,
+    correction::{Correction, is_orchestrated},
+    placement::has_override,
+    run_command,
 };
 use net::{container_sockets::find_process, resolver::Resolver};
 
@@ -39,7 +39,7 @@ pub struct ClientContainer {
     /// Host path of the container's `/etc/resolv.conf`.
     pub resolv_conf: PathBuf,
     /// Whether an orchestrator such as Compose manages the container and would undo manual changes.
-    pub is_of_scheduler: bool,
+    pub is_orchestrated: bool,
     /// Whether the container is a service or stand-in of a project. Those reach each other without
     /// a gateway.
     pub is_in_project: bool,
@@ -56,7 +56,7 @@ pub async fn client_containers(
     gateway: Gateway,
     timeout: Duration,
 ) -> Result<Vec<ClientContainer>, EngineError> {
-    within(timeout, list(endpoint, bind_ip, gateway)).await
+    with_timeout(timeout, list(endpoint, bind_ip, gateway)).await
 }
 
 async fn list(
@@ -91,7 +91,7 @@ async fn list(
                 .collect(),
             process: find_process("/proc", &container.id, inspected.process),
             resolv_conf: inspected.resolv_conf,
-            is_of_scheduler: is_of_scheduler(container),
+            is_orchestrated: is_orchestrated(container),
             is_in_project: has_override(container),
         });
     }
@@ -102,23 +102,23 @@ impl ClientContainer {
     /// Returns the shell command that recreates the container with these DNS servers, and in
     /// `network` if given. `None` if no such command can be built, or Docker does not respond
     /// within `timeout`.
-    pub async fn with_name_servers(
+    pub async fn recreate_with_dns_command(
         &self,
         endpoint: &EngineEndpoint,
         servers: &[String],
         network: Option<&str>,
         timeout: Duration,
     ) -> Option<String> {
-        if self.is_of_scheduler {
+        if self.is_orchestrated {
             return None;
         }
         let client = DockerClient::new(endpoint.clone(), Resolver::default());
-        let (mut old, image) = within(timeout, client.document_with_image(&self.id))
+        let (mut old, image) = with_timeout(timeout, client.inspect_raw_with_image(&self.id))
             .await
             .ok()?;
         let settings = old.get_mut("HostConfig")?.as_object_mut()?;
         settings.insert("Dns".to_owned(), json!(servers));
         settings.extend(network.map(|network| ("NetworkMode".to_owned(), json!(network))));
-        run_line::replacement(&old, &image, &Correction::default(), None).ok()
+        run_command::recreate_command(&old, &image, &Correction::default(), None).ok()
     }
 }

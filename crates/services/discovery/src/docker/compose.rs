@@ -9,7 +9,7 @@ use docker::{Container, SERVICE_PORT};
 use problem::Problem;
 
 /// Sidecar's label that overrides the Compose project name.
-pub(super) const OWN_PROJECT: &str = "SidecarProject";
+pub(super) const PROJECT_OVERRIDE: &str = "SidecarProject";
 /// Name of the project.
 pub const PROJECT: &str = "com.docker.compose.project";
 /// Name of the service in the Compose file.
@@ -46,7 +46,7 @@ pub(super) fn has_service_alias(container: &Container, aliases: &[String]) -> bo
 
 /// Returns a copy of a one-off container, relabelled so that it is reachable by name but not
 /// through a service port.
-pub(super) fn called_by_name(container: &Container) -> Container {
+pub(super) fn as_name_only_instance(container: &Container) -> Container {
     let mut instance = container.clone();
     for (label, _) in container.labels() {
         if label == ONE_OFF || label.starts_with(SERVICE_PORT) {
@@ -57,15 +57,17 @@ pub(super) fn called_by_name(container: &Container) -> Container {
 }
 
 /// Returns the Compose project name of a container that Compose created.
-pub(super) fn name_in_compose(container: &Container) -> Option<&str> {
+pub(super) fn compose_project_name(container: &Container) -> Option<&str> {
     let is_of_compose = container.label(CONTAINER_NUMBER).is_some();
     container.label(PROJECT).filter(|_| is_of_compose)
 }
 
 /// The project of a container; `None` if it belongs to none.
 pub(super) fn project(container: &Container) -> Option<&str> {
-    let own = container.label(OWN_PROJECT).filter(|own| !own.is_empty());
-    own.or_else(|| name_in_compose(container))
+    let own = container
+        .label(PROJECT_OVERRIDE)
+        .filter(|own| !own.is_empty());
+    own.or_else(|| compose_project_name(container))
 }
 
 /// `PROJECT/SERVICE` of a container of Compose.
@@ -79,7 +81,7 @@ pub(super) fn qualified_service(container: &Container) -> Option<String> {
 
 /// Returns `PROJECT/SERVICE` for each dependency of the container that has the condition
 /// `service_completed_successfully`.
-pub(super) fn awaited_jobs(container: &Container) -> impl Iterator<Item = String> {
+pub(super) fn required_jobs(container: &Container) -> impl Iterator<Item = String> {
     let dependencies = container.label(DEPENDS_ON).unwrap_or_default().split(',');
     dependencies.filter_map(|dependency| {
         let (service, _) = dependency.split_once(":service_completed_successfully")?;
@@ -89,7 +91,7 @@ pub(super) fn awaited_jobs(container: &Container) -> impl Iterator<Item = String
 
 /// A warning for each service with containers of several projects, as when staging runs beside production from one file.
 /// `containers` has the service and the project of each.
-pub(super) fn shared_services<'a>(
+pub(super) fn shared_service_warnings<'a>(
     containers: impl IntoIterator<Item = (&'a str, &'a str)>,
 ) -> Vec<Problem> {
     let mut services: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
@@ -110,7 +112,7 @@ pub(super) fn shared_services<'a>(
             .because(format!("{} share its requests", names.join(" and ")))
             .fix(format!(
                 "give each project its own service name and service port; if they are meant to share the service, \
-                 give their containers the label {OWN_PROJECT} with the same value"
+                 give their containers the label {PROJECT_OVERRIDE} with the same value"
             ))
     };
     services.into_iter().map(warning).collect()
@@ -131,11 +133,11 @@ mod tests {
                 Some("blue"),
             ),
             (
-                json!({PROJECT: "blue", CONTAINER_NUMBER: "1", OWN_PROJECT: "shop"}),
+                json!({PROJECT: "blue", CONTAINER_NUMBER: "1", PROJECT_OVERRIDE: "shop"}),
                 Some("shop"),
             ),
             (
-                json!({PROJECT: "blue", CONTAINER_NUMBER: "1", OWN_PROJECT: ""}),
+                json!({PROJECT: "blue", CONTAINER_NUMBER: "1", PROJECT_OVERRIDE: ""}),
                 Some("blue"),
             ),
             // `docker run` of an image that Compose has built.
@@ -155,12 +157,16 @@ mod tests {
         assert!(has_alias(["shop-web-run-1", "web"]));
         assert!(!has_alias(["shop-web-run-1", "0a1b"]));
         assert!(!has_alias(["web", "web.shop.stand-in"]));
-        assert!(called_by_name(&container).labels().eq([(SERVICE, "web")]));
+        assert!(
+            as_name_only_instance(&container)
+                .labels()
+                .eq([(SERVICE, "web")])
+        );
     }
 
     #[test]
     fn only_a_service_of_several_projects_has_a_warning() {
-        let problems = shared_services([
+        let problems = shared_service_warnings([
             ("api", "staging"),
             ("api", "production"),
             ("api", "production"),

@@ -14,7 +14,7 @@ use std::{
 
 /// The cgroup mount points. A containerised agent may see the host's as well as its own.
 static ROOTS: LazyLock<Vec<PathBuf>> =
-    LazyLock::new(|| sys::process::control_groups::mount_points().unwrap_or_default());
+    LazyLock::new(|| sys::process::cgroups::mount_points().unwrap_or_default());
 /// Maximum number of groups that one search visits, and that it returns for one container.
 const VISITED_MAX: usize = 16_384;
 const GROUPS_MAX: usize = 64;
@@ -38,7 +38,7 @@ fn find_below(roots: &[PathBuf], ids: &BTreeSet<String>) -> BTreeMap<String, Vec
         for group in groups.take(VISITED_MAX - visited) {
             visited += 1;
             let name = group.file_name();
-            let owner = match name.to_str().and_then(container_of) {
+            let owner = match name.to_str().and_then(container_id_in) {
                 Some(id) => match ids.get(id).or(outer) {
                     None => continue,
                     owner => owner,
@@ -66,7 +66,7 @@ fn find_below(roots: &[PathBuf], ids: &BTreeSet<String>) -> BTreeMap<String, Vec
 
 /// Extracts the container ID from a cgroup name. Podman's monitor, `libpod-conmon-<ID>.scope`, is
 /// not a container.
-fn container_of(name: &str) -> Option<&str> {
+fn container_id_in(name: &str) -> Option<&str> {
     let name = name.strip_suffix(".scope").unwrap_or(name);
     let id = name.split_once('-').map_or(name, |(_, id)| id);
     (id.len() == ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(id)

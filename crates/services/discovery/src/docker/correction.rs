@@ -7,19 +7,19 @@
 use std::{collections::BTreeMap, fmt};
 
 use docker::Container;
-use problem::shell_word;
+use problem::shell_quote;
 
 use super::{
     compose,
     labels::{self, MappingContext, SWARM_SERVICE},
 };
-use crate::{Edit, EngineHealth, Remark};
+use crate::{ContainerEdit, Diagnostic, EngineHealth};
 
 /// Maximum number of errors that are fixed per container.
 const STEPS_MAX: usize = 32;
 /// Labels that mark a container as managed by an orchestrator, each with the place where the user
 /// configures such a container.
-const SCHEDULERS: [(&str, &str); 4] = [
+const ORCHESTRATORS: [(&str, &str); 4] = [
     (compose::CONTAINER_NUMBER, "Compose file"),
     ("com.hashicorp.nomad.alloc_id", "Nomad job"),
     ("MESOS_TASK_ID", "Mesos task"),
@@ -27,8 +27,8 @@ const SCHEDULERS: [(&str, &str); 4] = [
 ];
 
 /// Whether an orchestrator manages the container and would undo a manual replacement.
-pub(super) fn is_of_scheduler(container: &Container) -> bool {
-    let mut labels = SCHEDULERS
+pub(super) fn is_orchestrated(container: &Container) -> bool {
+    let mut labels = ORCHESTRATORS
         .iter()
         .map(|(label, _)| *label)
         .chain([SWARM_SERVICE]);
@@ -51,17 +51,17 @@ impl Correction {
         container: &Container,
         context: MappingContext<'_>,
         health: Option<&EngineHealth>,
-        initial: Vec<Edit>,
+        initial: Vec<ContainerEdit>,
     ) -> Self {
         let (mut copy, mut edits, mut correction) = (container.clone(), initial, Self::default());
         for _ in 0..STEPS_MAX {
             for edit in edits {
                 match edit {
-                    Edit::Label(label, value) => {
+                    ContainerEdit::Label(label, value) => {
                         copy.set_label(&label, value.as_deref());
                         correction.labels.insert(label, value);
                     }
-                    Edit::Publish(port, option) => {
+                    ContainerEdit::Publish(port, option) => {
                         copy.publish(&option);
                         correction.ports.insert(port, option);
                     }
@@ -71,10 +71,12 @@ impl Correction {
             if let Some(mut instance) = mapped.instance {
                 instance.engine_health = health.cloned();
                 let rules = context.rules;
-                let remarks = (rules.check_remarks)(&instance, context.advertise_ip, rules.bind_ip);
+                let remarks =
+                    (rules.check_diagnostics)(&instance, context.advertise_ip, rules.bind_ip);
                 mapped.warnings.extend(remarks);
             }
-            let is_open = |remark: &Remark| remark.edits.iter().any(|edit| !correction.has(edit));
+            let is_open =
+                |remark: &Diagnostic| remark.edits.iter().any(|edit| !correction.contains(edit));
             let Some(remark) = mapped.warnings.into_iter().find(is_open) else {
                 break;
             };
@@ -85,31 +87,31 @@ impl Correction {
         correction
     }
 
-    fn has(&self, edit: &Edit) -> bool {
+    fn contains(&self, edit: &ContainerEdit) -> bool {
         match edit {
-            Edit::Label(label, value) => self.labels.get(label) == Some(value),
-            Edit::Publish(port, _) => self.ports.contains_key(port),
+            ContainerEdit::Label(label, value) => self.labels.get(label) == Some(value),
+            ContainerEdit::Publish(port, _) => self.ports.contains_key(port),
         }
     }
 
     /// Returns the remedy and command for a container that an orchestrator manages, as the
     /// orchestrator would undo a manual replacement. `None` for other containers.
-    pub(super) fn by_scheduler(&self, container: &Container) -> Option<(String, String)> {
+    pub(super) fn orchestrator_remedy(&self, container: &Container) -> Option<(String, String)> {
         let Some(service) = container.label(SWARM_SERVICE) else {
-            let mut schedulers = SCHEDULERS.iter();
+            let mut schedulers = ORCHESTRATORS.iter();
             let (_, place) = schedulers.find(|(label, _)| container.label(label).is_some())?;
             let remedy = format!("in its {place}, define it {self}, and deploy it again");
             return Some((remedy, String::new()));
         };
         let labels = self.labels.iter().map(|(label, value)| match value {
             Some(value) => format!("--container-label-add {} ", assignment(label, value)),
-            None => format!("--container-label-rm {} ", shell_word(label)),
+            None => format!("--container-label-rm {} ", shell_quote(label)),
         });
         let publish = |port| format!("--publish-rm {port} --publish-add mode=host,target={port} ");
         let options: String = labels.chain(self.ports.keys().map(publish)).collect();
         let mut values = self.labels.values().flatten();
         let is_complete = values.all(|value| labels::excerpt(value) == *value);
-        let command = format!("docker service update {options}{}", shell_word(service));
+        let command = format!("docker service update {options}{}", shell_quote(service));
         let command = if is_complete { command } else { String::new() };
         Some((format!("update its swarm service, {self}"), command))
     }
@@ -131,5 +133,5 @@ impl fmt::Display for Correction {
 }
 
 fn assignment(label: &str, value: &str) -> String {
-    shell_word(&format!("{label}={}", labels::excerpt(value)))
+    shell_quote(&format!("{label}={}", labels::excerpt(value)))
 }

@@ -5,9 +5,9 @@
 use std::time::Duration;
 
 use super::{compose, labels, names::Naming, project};
-use docker::{Container, DockerClient, EngineEndpoint, EngineError, short_id, within};
+use docker::{Container, DockerClient, EngineEndpoint, EngineError, short_id, with_timeout};
 use net::resolver::Resolver;
-use problem::{Problem, shell_word};
+use problem::{Problem, shell_quote};
 
 /// A container on this host, and why it is not announced if it is not.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub async fn diagnose_containers(
         client.negotiate().await?;
         client.list().await
     };
-    let listing = within(timeout, listing).await?;
+    let listing = with_timeout(timeout, listing).await?;
     let containers = listing.containers.iter();
     let diagnoses = containers.map(|container| ContainerDiagnosis {
         name: container.display_name().to_owned(),
@@ -49,16 +49,16 @@ pub async fn diagnose_containers(
             .unwrap_or_else(|| naming.name(container))
             .to_owned(),
         is_one_off: compose::is_one_off(container),
-        absence: absence(container),
+        absence: why_not_announced(container),
     });
     Ok(diagnoses.collect())
 }
 
 /// Reason why a container is not announced, regardless of its other labels.
-pub(super) fn absence(container: &Container) -> Option<Problem> {
-    let (name, subject) = (shell_word(container.display_name()), container.subject());
+pub(super) fn why_not_announced(container: &Container) -> Option<Problem> {
+    let (name, subject) = (shell_quote(container.display_name()), container.subject());
     let problem = Problem::failed("docker", format!("container {subject} is not announced"));
-    let (problem, state) = (problem.about(subject), container.state_for_people());
+    let (problem, state) = (problem.about(subject), container.status_text());
     Some(if compose::is_one_off(container) {
         let problem = problem.because("it is a one-off container of docker compose run");
         problem.fix(

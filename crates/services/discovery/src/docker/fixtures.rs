@@ -2,14 +2,14 @@
 
 use std::sync::LazyLock;
 
-use docker::{Container, listing};
+use docker::{Container, parse_listing};
 use serde_json::Value;
 
 use super::{LabelRules, Naming, labels::MappingContext};
 
 /// Parses a listing in which all containers are valid.
 pub(super) fn parse_all(containers: &Value) -> Vec<Container> {
-    let listing = listing(containers.to_string().as_bytes()).unwrap();
+    let listing = parse_listing(containers.to_string().as_bytes()).unwrap();
     assert!(listing.unreadable.is_empty(), "{:?}", listing.unreadable);
     listing.containers
 }

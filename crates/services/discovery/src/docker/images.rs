@@ -31,10 +31,10 @@ pub struct ServiceImage {
 ///
 /// # Errors
 /// Fails if the Docker daemon does not respond.
-pub async fn running(client: &DockerClient) -> Result<Vec<ServiceImage>, EngineError> {
+pub async fn running_images(client: &DockerClient) -> Result<Vec<ServiceImage>, EngineError> {
     let containers = client.list_labelled(project::NAME).await?;
     let mut images = Vec::new();
-    for container in newest(&containers) {
+    for container in newest_per_service(&containers) {
         let id = container.image_id.as_deref().unwrap_or_default();
         let image = match client.image(id).await {
             // A new build may have replaced the image.
@@ -50,7 +50,7 @@ pub async fn running(client: &DockerClient) -> Result<Vec<ServiceImage>, EngineE
         digests.truncate(DIGESTS_MAX);
         images.push(ServiceImage {
             service: project::name(container).unwrap_or_default().to_owned(),
-            project: compose::name_in_compose(container)
+            project: compose::compose_project_name(container)
                 .unwrap_or_default()
                 .to_owned(),
             id: short_id(id.trim_start_matches("sha256:")).to_owned(),
@@ -62,7 +62,7 @@ pub async fn running(client: &DockerClient) -> Result<Vec<ServiceImage>, EngineE
 }
 
 /// Returns the newest running container of each service, sorted by service name.
-fn newest(containers: &[Container]) -> Vec<&Container> {
+fn newest_per_service(containers: &[Container]) -> Vec<&Container> {
     let mut newest: Vec<&Container> = Vec::new();
     for container in containers {
         let is_instance = !container.is_stopped()
@@ -70,7 +70,7 @@ fn newest(containers: &[Container]) -> Vec<&Container> {
             && !labels::is_hidden(container);
         if !is_instance
             || container.image_id.is_none()
-            || compose::name_in_compose(container).is_none()
+            || compose::compose_project_name(container).is_none()
         {
             continue;
         }

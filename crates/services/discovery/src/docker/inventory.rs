@@ -8,10 +8,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    choice::{self, DataService, StoredChoice},
-    compose, project,
+    compose,
+    placement::{self, DataService, StoredPlacement},
+    project,
 };
-use crate::parse_switch;
+use crate::parse_bool;
 
 /// Maximum number of containers, and of volumes.
 const ENTRIES_MAX: usize = 256;
@@ -62,7 +63,7 @@ pub struct Inventory {
 ///
 /// # Errors
 /// Fails if the Docker daemon does not respond.
-pub async fn take(
+pub async fn take_inventory(
     endpoint: &EngineEndpoint,
     resolver: &Resolver,
     project: &str,
@@ -82,8 +83,8 @@ pub async fn take(
             .services
             .extend(last_run.map(|nanos| describe(container, nanos)));
     }
-    let choices = client.volumes(&[Filter::Label(choice::LABEL)]).await?;
-    if let Some(stored) = StoredChoice::latest(&choices).remove(project) {
+    let choices = client.volumes(&[Filter::Label(placement::LABEL)]).await?;
+    if let Some(stored) = StoredPlacement::latest(&choices).remove(project) {
         let body = stored.body.unwrap_or_default();
         inventory.services.extend(body.data);
         inventory.chosen = body.local.into_iter().take(ENTRIES_MAX).collect();
@@ -115,8 +116,8 @@ fn may_have_data(container: &Container) -> bool {
                 .iter()
                 .any(ContainerMount::is_writable_bind)
     };
-    let labelled = container.label(project::DATA).and_then(parse_switch);
-    compose::name_in_compose(container).is_some()
+    let labelled = container.label(project::DATA).and_then(parse_bool);
+    compose::compose_project_name(container).is_some()
         && !compose::is_one_off(container)
         && container.label(project::STAND_IN).is_none()
         && labelled.unwrap_or_else(has_mount)

@@ -22,7 +22,7 @@ use super::{
 use net::resolver::Resolver;
 
 /// Delay before retrying after a Docker API error.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Polling interval while a job is running. Docker may still list a container as running after its
 /// exit event.
 const LISTING_INTERVAL: Duration = Duration::from_secs(1);
@@ -55,7 +55,7 @@ pub struct Job {
 }
 
 /// Containers by full ID.
-type Listed = BTreeMap<String, JobContainer>;
+type JobContainers = BTreeMap<String, JobContainer>;
 
 struct JobContainer {
     job: String,
@@ -75,7 +75,7 @@ pub(crate) async fn follow(
         let Err(error) = follow_events(&mut client, &jobs_tx).await;
         tracing::debug!(%error, "cannot follow the containers of jobs");
         jobs_tx.send_if_modified(|jobs| std::mem::take(&mut jobs.is_current));
-        sleep(RETRY_PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
@@ -85,7 +85,7 @@ async fn follow_events(
 ) -> Result<Infallible, EngineError> {
     client.negotiate().await?;
     let mut events = client.events_of_labelled(NAME).await?;
-    let (mut listed, mut action) = (Listed::new(), EventAction::Other);
+    let (mut listed, mut action) = (JobContainers::new(), EventAction::Other);
     loop {
         let listing = client.list_labelled(NAME).await;
         // A daemon that is shutting down stops its containers and then fails all listings, so apply
@@ -118,8 +118,8 @@ async fn follow_events(
 /// Selects the job containers. Jobs deployed by version 0.4.0 have no job label; they are
 /// recognised as hidden containers that another container depends on, according to Compose's
 /// labels.
-fn job_containers(containers: &[Container]) -> Listed {
-    let awaited = BTreeSet::from_iter(containers.iter().flat_map(compose::awaited_jobs));
+fn job_containers(containers: &[Container]) -> JobContainers {
+    let awaited = BTreeSet::from_iter(containers.iter().flat_map(compose::required_jobs));
     let describe = |container: &Container| {
         let (job, label) = (project::name(container)?, container.label(JOB));
         let is_job = label.is_some() || (labels::is_hidden(container) && awaited.contains(job));
@@ -140,7 +140,7 @@ fn job_containers(containers: &[Container]) -> Listed {
 impl Jobs {
     /// Applies a listing and a start event atomically, so that a job that has started and is not
     /// running is known to have finished.
-    fn update(&mut self, listed: &Listed, started: Option<&JobContainer>) {
+    fn update(&mut self, listed: &JobContainers, started: Option<&JobContainer>) {
         self.is_current = true;
         let job = |container: &JobContainer| container.job.clone();
         self.existing = listed.values().map(job).collect();
@@ -176,7 +176,7 @@ mod tests {
     use super::*;
     use crate::docker::fixtures::parse;
 
-    fn listed(states: &[&str]) -> Listed {
+    fn listed(states: &[&str]) -> JobContainers {
         let labels = json!({ NAME: "shop/migrate", JOB: "shop/db,shop/redis" });
         let containers = states.iter().enumerate().map(|(id, state)| {
             parse(json!({ "Id": id.to_string(), "State": state, "Labels": labels }))
@@ -231,14 +231,14 @@ mod tests {
     #[test]
     fn start_counts_although_no_listing_shows_the_job_running() {
         let mut jobs = Jobs::default();
-        jobs.update(&Listed::new(), listed(&["created"]).get("0"));
+        jobs.update(&JobContainers::new(), listed(&["created"]).get("0"));
         let job = &jobs.by_name["shop/migrate"];
         assert_eq!((job.starts, job.is_running), (1, false));
     }
 
     #[test]
     fn jobs_of_released_versions_are_recognised() {
-        for (release, text) in sys::released::files("job-labels.json") {
+        for (release, text) in sys::release_fixtures::files("job-labels.json") {
             let labels: serde_json::Value = serde_json::from_str(&text).unwrap();
             let listed = job_containers(&[parse(json!({ "Id": "0f", "Labels": labels }))]);
             let job = &listed["0f"];

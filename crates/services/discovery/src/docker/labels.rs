@@ -22,12 +22,12 @@ use docker::{Container, PublishedPort, SERVICE_PORT, short_id};
 use net::http_client::without_credentials;
 
 pub(super) use self::ports::{
-    may_have_private_ports, private_ports, unpublishable_ports, with_unlisted,
+    may_have_private_ports, private_ports, unpublishable_ports, with_unlisted_ports,
 };
 use super::{compose, names::Naming, project};
 use crate::{
-    CheckHeaders, CheckSpec, EngineHealth, Guidance, Instance, OwnNetwork, Remark, balancing,
-    find_forbidden_char, listener_url, parse_switch,
+    CheckHeaders, CheckSpec, ContainerNetworkInfo, Diagnostic, EngineHealth, Instance,
+    TroubleshootingHints, balancing, find_forbidden_char, listener_url, parse_bool,
 };
 
 pub(super) const CHECK_KIND: &str = "HealthCheck";
@@ -60,7 +60,7 @@ const LABELS: [&str; 22] = [
     DISCOVER,
     LISTENER,
     NETWORK,
-    compose::OWN_PROJECT,
+    compose::PROJECT_OVERRIDE,
     project::NAME,
     project::SERVICES,
     project::JOB,
@@ -95,7 +95,7 @@ pub struct LabelRules {
     /// The bind address of services.
     pub bind_ip: IpAddr,
     /// Validates an instance's health check, given the host's advertise address and bind address.
-    pub check_remarks: fn(&Instance, IpAddr, IpAddr) -> Vec<Remark>,
+    pub check_diagnostics: fn(&Instance, IpAddr, IpAddr) -> Vec<Diagnostic>,
 }
 
 #[cfg(test)]
@@ -104,7 +104,7 @@ impl Default for LabelRules {
         Self {
             agent_ports: vec![7777],
             bind_ip: [192, 168, 168, 168].into(),
-            check_remarks: |_, _, _| Vec::new(),
+            check_diagnostics: |_, _, _| Vec::new(),
         }
     }
 }
@@ -136,7 +136,7 @@ pub(super) struct MappedContainer {
     /// `None` if the container is hidden or restarting, or if its service record is rejected.
     pub(super) instance: Option<Instance>,
     /// Warnings about the container's configuration.
-    pub(super) warnings: Vec<Remark>,
+    pub(super) warnings: Vec<Diagnostic>,
 }
 
 /// Whether the API exposes this label's value in some form.
@@ -152,13 +152,13 @@ pub(super) fn excerpt(value: &str) -> String {
 }
 
 /// Builds the diagnostic for a label that is ignored. The suggested fix removes the label.
-fn ignored(label: &str, value: &str, reason: &str) -> Remark {
-    Remark::new(format!("label {label}={:?} {reason}", excerpt(value))).remove(label)
+fn ignored_label(label: &str, value: &str, reason: &str) -> Diagnostic {
+    Diagnostic::new(format!("label {label}={:?} {reason}", excerpt(value))).remove_label(label)
 }
 
 /// Whether the container has the `SidecarNetwork` label. All its ports are then announced at its
 /// own IP, which changes with its networks.
-pub(super) fn follows_networks(container: &Container) -> bool {
+pub(super) fn has_network_label(container: &Container) -> bool {
     container.label(NETWORK).is_some()
 }
 
@@ -169,14 +169,13 @@ fn is_unpublished(container: &Container, port: u16) -> bool {
             && listed.public().is_some()
             && Protocol::parse(listed.kind()).is_some()
     };
-    !follows_networks(container) && !container.ports().iter().any(is_published)
+    !has_network_label(container) && !container.ports().iter().any(is_published)
 }
 
 /// Whether the container is excluded from discovery: it has `SidecarDiscover=false`, or is a
 /// one-off Compose container.
 pub(super) fn is_hidden(container: &Container) -> bool {
-    container.label(DISCOVER).and_then(parse_switch) == Some(false)
-        || compose::is_one_off(container)
+    container.label(DISCOVER).and_then(parse_bool) == Some(false) || compose::is_one_off(container)
 }
 
 /// Whether a container has no service name and none of our labels.
@@ -184,10 +183,10 @@ pub(super) fn is_unlabelled(container: &Container, naming: &Naming) -> bool {
     naming.name(container) == container.image()
         && !container
             .labels()
-            .any(|(label, _)| is_own_label(label, naming))
+            .any(|(label, _)| is_sidecar_label(label, naming))
 }
 
-fn is_own_label(label: &str, naming: &Naming) -> bool {
+fn is_sidecar_label(label: &str, naming: &Naming) -> bool {
     is_public(label) || label.starts_with(CHECK_HEADER) || naming.label() == Some(label)
 }
 
@@ -218,16 +217,16 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         ports.add_tunnels_to_loopback();
     }
     ports.add_private(container, context);
-    warnings.extend(remedy::port_labels(container, context).take(WARNINGS_MAX));
-    let mut service = service(container, context, ports.announced, &mut warnings);
-    add_label_remarks(container, context, &service.name, &mut warnings);
-    let check = check(container, &mut warnings);
+    warnings.extend(remedy::diagnose_port_labels(container, context).take(WARNINGS_MAX));
+    let mut service = build_service(container, context, ports.announced, &mut warnings);
+    add_label_diagnostics(container, context, &service.name, &mut warnings);
+    let check = check_spec(container, &mut warnings);
     if service.traits.is_in_project() && has_only_healthcheck(container) {
         service.traits.set_fallback();
     }
-    let listener = listener(container, &service, &mut warnings);
+    let listener = event_listener_url(container, &service, &mut warnings);
     // A rejected container keeps its other warnings, so that one correction can fix them all.
-    let refused = refusal_remark(container, context.naming, &service);
+    let refused = rejection_diagnostic(container, context.naming, &service);
     let tcp_ports = container.ports().iter().filter(|port| port.kind() == "tcp");
     let instance = refused.is_none().then(|| Instance {
         service,
@@ -248,7 +247,7 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         project: compose::project(container).map(str::to_owned),
         compose_service: compose::qualified_service(container),
         container_name: Some(container.display_name().to_owned()),
-        guidance: Guidance::default(),
+        guidance: TroubleshootingHints::default(),
     });
     // Put the rejection first, so that it survives truncation.
     warnings.splice(0..0, refused);
@@ -257,18 +256,18 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
 }
 
 /// Builds the container's service record with these ports. Status and timestamp are left unset.
-fn service(
+fn build_service(
     container: &Container,
     context: MappingContext<'_>,
     ports: Vec<Port>,
-    warnings: &mut Vec<Remark>,
+    warnings: &mut Vec<Diagnostic>,
 ) -> Service {
-    let traits = project::traits(container, &ports);
+    let traits = project::tags(container, &ports);
     let mut service = Service {
         id: short_id(&container.id).to_owned(),
         name: context.naming.name(container).to_owned(),
         image: container.image().to_owned(),
-        created: created(container),
+        created: created_at(container),
         hostname: context.hostname.to_owned(),
         ports: Some(ports),
         updated: Timestamp::EPOCH,
@@ -293,23 +292,23 @@ fn service(
 
 /// Adds warnings for too many project ports, a bad service `name`, and an invalid `SidecarDiscover`
 /// value.
-fn add_label_remarks(
+fn add_label_diagnostics(
     container: &Container,
     context: MappingContext<'_>,
     name: &str,
-    warnings: &mut Vec<Remark>,
+    warnings: &mut Vec<Diagnostic>,
 ) {
     if project::all_ports(container, context.observed).len() > project::PORTS_MAX {
         let limit = project::PORTS_MAX;
-        warnings.push(Remark::new(format!(
+        warnings.push(Diagnostic::new(format!(
             "only {limit} of its ports are forwarded: declared ports first, then the lowest"
         )));
     }
-    warnings.extend(name_remark(container, context.naming, name));
+    warnings.extend(name_diagnostic(container, context.naming, name));
     let discover = container.label(DISCOVER);
-    if let Some(value) = discover.filter(|value| parse_switch(value).is_none()) {
+    if let Some(value) = discover.filter(|value| parse_bool(value).is_none()) {
         let reason = "has no effect; the value false hides a container";
-        warnings.push(ignored(DISCOVER, value, reason));
+        warnings.push(ignored_label(DISCOVER, value, reason));
     }
 }
 
@@ -320,27 +319,31 @@ fn has_only_healthcheck(container: &Container) -> bool {
 }
 
 /// Returns a diagnostic if the service record cannot be announced.
-fn refusal_remark(container: &Container, naming: &Naming, service: &Service) -> Option<Remark> {
-    let remark = Remark::new(format!("it is ignored: {}", refusal(service)?));
+fn rejection_diagnostic(
+    container: &Container,
+    naming: &Naming,
+    service: &Service,
+) -> Option<Diagnostic> {
+    let remark = Diagnostic::new(format!("it is ignored: {}", rejection_reason(service)?));
     // Renaming the service does not fix an unknown proxy mode.
     Some(match naming.label().filter(|_| service.mode().is_some()) {
-        Some(label) => remark.set(label, container.display_name()),
+        Some(label) => remark.set_label(label, container.display_name()),
         None => remark,
     })
 }
 
 /// Returns a diagnostic if the name label is empty or has surrounding whitespace.
-fn name_remark(container: &Container, naming: &Naming, name: &str) -> Option<Remark> {
+fn name_diagnostic(container: &Container, naming: &Naming, name: &str) -> Option<Diagnostic> {
     let label = naming
         .label()
         .filter(|_| project::name(container).is_none())?;
     let value = container.label(label)?;
     if name.is_empty() {
         let text = format!("label {label} is empty, so the service has no name");
-        Some(Remark::new(text).set(label, container.display_name()))
+        Some(Diagnostic::new(text).set_label(label, container.display_name()))
     } else if name != value {
         let reason = "has spaces around the name, which are ignored";
-        Some(ignored(label, value, reason).set(label, name))
+        Some(ignored_label(label, value, reason).set_label(label, name))
     } else {
         None
     }
@@ -348,7 +351,7 @@ fn name_remark(container: &Container, naming: &Naming, name: &str) -> Option<Rem
 
 /// Describes the container's own network namespace. `None` if it shares the network of the host or
 /// of a containerised agent.
-fn own_network(container: &Container, advertise_ip: IpAddr) -> Option<OwnNetwork> {
+fn own_network(container: &Container, advertise_ip: IpAddr) -> Option<ContainerNetworkInfo> {
     let addresses: Vec<IpAddr> = container.addresses().collect();
     let ports = container.ports().iter();
     let mut published: Vec<u16> = ports.filter_map(PublishedPort::public).collect();
@@ -363,7 +366,7 @@ fn own_network(container: &Container, advertise_ip: IpAddr) -> Option<OwnNetwork
         container.label(SWARM_SERVICE),
     ];
     let names = names.into_iter().flatten();
-    Some(OwnNetwork {
+    Some(ContainerNetworkInfo {
         names: names.map(str::to_ascii_lowercase).collect(),
         addresses,
         published,
@@ -371,7 +374,7 @@ fn own_network(container: &Container, advertise_ip: IpAddr) -> Option<OwnNetwork
 }
 
 /// Reason why the record must not be announced.
-fn refusal(service: &Service) -> Option<String> {
+fn rejection_reason(service: &Service) -> Option<String> {
     if let Err(error) = service.validate() {
         return Some(error.to_string());
     }
@@ -381,11 +384,11 @@ fn refusal(service: &Service) -> Option<String> {
     ))
 }
 
-fn created(container: &Container) -> Timestamp {
+fn created_at(container: &Container) -> Timestamp {
     Timestamp::from_unix_nanos(i128::from(container.created.unwrap_or_default()) * 1_000_000_000)
 }
 
-fn proxy_mode(container: &Container, warnings: &mut Vec<Remark>) -> String {
+fn proxy_mode(container: &Container, warnings: &mut Vec<Diagnostic>) -> String {
     // Project services default to TCP, because their clients expect a plain Docker network.
     let default = project::name(container).map_or(ProxyMode::Http, |_| ProxyMode::Tcp);
     let value = container
@@ -396,32 +399,32 @@ fn proxy_mode(container: &Container, warnings: &mut Vec<Remark>) -> String {
     }
     // The record keeps the invalid value. Suggest `tcp`, which works for every protocol.
     let reason = "is not one of http, tcp, ws; proxies ignore it";
-    warnings.push(ignored(PROXY_MODE, value, reason).set(PROXY_MODE, "tcp"));
+    warnings.push(ignored_label(PROXY_MODE, value, reason).set_label(PROXY_MODE, "tcp"));
     value.to_owned()
 }
 
-fn weight(container: &Container, warnings: &mut Vec<Remark>) -> Option<u8> {
+fn weight(container: &Container, warnings: &mut Vec<Diagnostic>) -> Option<u8> {
     let value = container.label(WEIGHT).filter(|value| !value.is_empty())?;
     let weight = value.parse().ok().filter(|weight| *weight > 0);
     if weight.is_none() {
         let reason = "is not a number from 1 to 255 and is ignored";
-        warnings.push(ignored(WEIGHT, value, reason));
+        warnings.push(ignored_label(WEIGHT, value, reason));
     }
     weight
 }
 
-fn locality(container: &Container, warnings: &mut Vec<Remark>) -> Option<LocalityPolicy> {
+fn locality(container: &Container, warnings: &mut Vec<Diagnostic>) -> Option<LocalityPolicy> {
     match LocalityPolicy::parse(container.label(LOCALITY)?) {
         Ok(policy) => policy,
         Err(value) => {
             let reason = "is not one of any, host, zone and is ignored";
-            warnings.push(ignored(LOCALITY, value, reason));
+            warnings.push(ignored_label(LOCALITY, value, reason));
             None
         }
     }
 }
 
-fn check(container: &Container, warnings: &mut Vec<Remark>) -> CheckSpec {
+fn check_spec(container: &Container, warnings: &mut Vec<Diagnostic>) -> CheckSpec {
     let mut headers = Vec::new();
     for (label, value) in container.labels() {
         let Some(name) = label.strip_prefix(CHECK_HEADER) else {
@@ -454,12 +457,16 @@ fn normalised_kind(kind: String) -> String {
     }
 }
 
-fn check_label(container: &Container, label: &str, warnings: &mut Vec<Remark>) -> Option<String> {
+fn check_label(
+    container: &Container,
+    label: &str,
+    warnings: &mut Vec<Diagnostic>,
+) -> Option<String> {
     check_value(label, container.label(label)?, warnings)
 }
 
 /// Validates the value of a health check label; `None` if it is empty or unusable.
-fn check_value(label: &str, value: &str, warnings: &mut Vec<Remark>) -> Option<String> {
+fn check_value(label: &str, value: &str, warnings: &mut Vec<Diagnostic>) -> Option<String> {
     let bytes = value.len();
     let reason = if bytes > CHECK_BYTES_MAX {
         format!("is {bytes} bytes long and is ignored; at most {CHECK_BYTES_MAX} are read")
@@ -468,7 +475,7 @@ fn check_value(label: &str, value: &str, warnings: &mut Vec<Remark>) -> Option<S
     } else {
         return (!value.is_empty()).then(|| value.to_owned());
     };
-    warnings.push(Remark::new(format!("label {label} {reason}")).remove(label));
+    warnings.push(Diagnostic::new(format!("label {label} {reason}")).remove_label(label));
     None
 }
 
@@ -480,10 +487,10 @@ fn container_port(suffix: &str) -> Option<u16> {
 
 /// Returns the URL at which the container receives events: that of the TCP port whose ServicePort
 /// the `SidecarListener` label names.
-fn listener(
+fn event_listener_url(
     container: &Container,
     service: &Service,
-    warnings: &mut Vec<Remark>,
+    warnings: &mut Vec<Diagnostic>,
 ) -> Option<String> {
     let value = container.label(LISTENER)?;
     let mut ports = service.port_list().iter();
@@ -499,21 +506,21 @@ fn listener(
         }
     };
     let reason = format!("has no effect: {reason}");
-    warnings.push(ignored(LISTENER, value, &reason));
+    warnings.push(ignored_label(LISTENER, value, &reason));
     None
 }
 
 fn misspelt_labels(
     container: &Container,
     context: MappingContext<'_>,
-) -> impl Iterator<Item = Remark> {
+) -> impl Iterator<Item = Diagnostic> {
     let open = remedy::unlabelled_ports(container);
     let labels = container
         .labels()
         .filter(|(label, _)| !label.starts_with(CHECK_HEADER) && !label.starts_with(SERVICE_PORT));
     labels.filter_map(move |(label, value)| {
         let meant = typos::suggest_label(label, context.naming.label(), &LABELS, &open)?;
-        let remark = Remark::new(format!(
+        let remark = Diagnostic::new(format!(
             "unknown label {label}={}; did you mean {meant}?",
             excerpt(value)
         ));
@@ -521,9 +528,9 @@ fn misspelt_labels(
             // The suggestion has no concrete port, so no fix can be offered.
             Some(first) if first.ends_with(',') => remark,
             Some(first) if container.label(first).is_none() => {
-                remark.remove(label).set(first, value)
+                remark.remove_label(label).set_label(first, value)
             }
-            _ => remark.remove(label),
+            _ => remark.remove_label(label),
         })
     })
 }

@@ -3,9 +3,9 @@
 //! The `watcher` subscribes to Docker's events, lists the containers, then applies the events. It
 //! lists again every 30 s and after every reconnect, in case an event was lost. While the daemon is
 //! unreachable, its containers stay announced until the kernel shows that they have exited
-//! (`watcher::residence`), a new daemon starts (`watcher::restart`) or the hold time expires. An
+//! (`watcher::address_ownership`), a new daemon starts (`watcher::restart`) or the hold time expires. An
 //! event takes precedence over a listing, which may be older (`watcher::tracked`). If an event does
-//! not carry the changed data, the container is refreshed shortly afterwards (`looks`).
+//! not carry the changed data, the container is refreshed shortly afterwards (`rechecks`).
 //!
 //! `published` tracks the ports that containers publish, including stopped containers, for this
 //! host's proxy. `observation` and `watcher::sockets` track the ports on which project containers
@@ -13,27 +13,27 @@
 //! host, and `images` the images that its services run. `stand_in_callers` decides when a stand-in
 //! may exit. `watcher::callers` and `control_groups` identify the containers that call services.
 //!
-//! `labels` interprets a container's labels, and `correction` and `run_line` suggest fixes for
+//! `labels` interprets a container's labels, and `correction` and `run_command` suggest fixes for
 //! them. The HTTP client and Docker's JSON types are in the crate `docker`.
 
 mod bridges;
-pub mod choice;
 mod clients;
 pub mod compose;
 mod control_groups;
 mod correction;
+pub mod placement;
 
 mod diagnose;
 pub mod images;
 pub mod inventory;
 pub mod jobs;
 mod labels;
-mod looks;
 mod names;
 mod observation;
 pub mod project;
 mod published;
-mod run_line;
+mod rechecks;
+mod run_command;
 mod shared_network;
 pub mod stand_in_callers;
 pub mod stop;
@@ -43,7 +43,7 @@ mod watcher;
 #[cfg(test)]
 mod fixtures;
 #[cfg(test)]
-mod released;
+mod released_labels;
 #[cfg(test)]
 mod tests;
 

@@ -2,7 +2,7 @@
 //!
 //! No event reports a new port, so the container is polled. A poll reads its socket counters, and
 //! reads the expensive socket tables only if the counters changed. That misses one port replacing
-//! another; connection tests and [`Turns`] cover this case.
+//! another; connection tests and [`ForcedReads`] cover this case.
 //!
 //! An observed port never displaces a declared one.
 
@@ -23,12 +23,12 @@ const START_PERIOD: Duration = Duration::from_secs(60);
 /// respectively.
 const START_INTERVAL: Duration = Duration::from_millis(200);
 const INTERVAL: Duration = Duration::from_secs(8);
-/// Intervals between forced reads ([`Turns`]) for new containers and for all others. One read takes
+/// Intervals between forced reads ([`ForcedReads`]) for new containers and for all others. One read takes
 /// up to 7 ms.
-const START_TURN_PAUSE: Duration = Duration::from_millis(300);
-const TURN_PAUSE: Duration = Duration::from_secs(30);
+const START_FORCED_READ_INTERVAL: Duration = Duration::from_millis(300);
+const FORCED_READ_INTERVAL: Duration = Duration::from_secs(30);
 /// How long to wait for Docker's exit event once a container's processes have disappeared.
-const END_DELAY: Duration = Duration::from_secs(3);
+const EXIT_EVENT_DELAY: Duration = Duration::from_secs(3);
 /// How often to search for the processes of a container that the agent cannot see.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(64);
 /// How long a closed port stays announced, so that a process that restarts inside its container
@@ -36,7 +36,7 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(64);
 const CLOSED_KEPT_FOR: Duration = Duration::from_secs(60);
 /// The default ephemeral port range of a new network namespace. It is the only way to tell an
 /// unconnected UDP client socket from a server socket.
-const CLIENT_PORTS: RangeInclusive<u16> = 32_768..=60_999;
+const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 
 /// Common reference point of all polling intervals, so that containers are polled in the same
 /// wake-up.
@@ -57,7 +57,7 @@ pub(super) enum Visibility {
 
 /// The known sockets of one run of a container.
 #[derive(Debug, Clone)]
-pub(super) struct Observation {
+pub(super) struct SocketObserver {
     /// Full ID of the container.
     pub(super) id: String,
     pub(super) visibility: Visibility,
@@ -83,18 +83,18 @@ pub(super) struct Observation {
 /// Round-robin schedule of forced socket table reads, which happen even if the counters are
 /// unchanged. Their rate does not depend on the number of containers.
 #[derive(Debug, Default)]
-pub(super) struct Turns {
+pub(super) struct ForcedReads {
     /// When the next forced read is due, for new containers and for all others.
-    of_new: Option<Instant>,
-    of_others: Option<Instant>,
+    next_for_new: Option<Instant>,
+    next_for_others: Option<Instant>,
 }
 
-impl Turns {
+impl ForcedReads {
     /// Assigns each forced read that is due to the container that was read least recently.
-    pub(super) fn assign(&mut self, observations: &mut [Observation], now: Instant) {
+    pub(super) fn assign(&mut self, observations: &mut [SocketObserver], now: Instant) {
         for (next, pause, is_new) in [
-            (&mut self.of_new, START_TURN_PAUSE, true),
-            (&mut self.of_others, TURN_PAUSE, false),
+            (&mut self.next_for_new, START_FORCED_READ_INTERVAL, true),
+            (&mut self.next_for_others, FORCED_READ_INTERVAL, false),
         ] {
             let candidates = observations.iter_mut().filter(|one| {
                 one.visibility == Visibility::Visible && (now < one.starting_until) == is_new
@@ -109,7 +109,7 @@ impl Turns {
     }
 }
 
-impl Observation {
+impl SocketObserver {
     /// `process` is the PID of the container's main process, as Docker reports it.
     pub(super) fn new(id: &str, process: Option<u32>, is_new: bool, now: Instant) -> Self {
         Self {
@@ -147,7 +147,7 @@ impl Observation {
         } else {
             INTERVAL
         };
-        self.due_at = next_multiple(interval, now);
+        self.due_at = next_aligned_tick(interval, now);
         self.expire(now);
         if self.counts.is_some() && self.counts == self.process.and_then(ContainerProcess::counts) {
             return;
@@ -205,9 +205,9 @@ impl Observation {
     fn record_failure(&mut self, now: Instant) {
         self.counts = None;
         (self.visibility, self.due_at) = match self.visibility {
-            Visibility::Visible => (Visibility::Lost, now + END_DELAY),
+            Visibility::Visible => (Visibility::Lost, now + EXIT_EVENT_DELAY),
             Visibility::Lost | Visibility::Hidden => {
-                (Visibility::Hidden, next_multiple(SEARCH_INTERVAL, now))
+                (Visibility::Hidden, next_aligned_tick(SEARCH_INTERVAL, now))
             }
         };
     }
@@ -220,7 +220,7 @@ fn server_ports(sockets: &BoundSockets) -> Vec<ContainerPort> {
     let udp = sockets
         .udp
         .iter()
-        .filter(|address| !CLIENT_PORTS.contains(&address.port()));
+        .filter(|address| !EPHEMERAL_PORTS.contains(&address.port()));
     let all = tcp.chain(udp.map(|address| (address, Protocol::Udp)));
     let reachable = all.filter(|(address, _)| {
         let ip = address.ip().to_canonical();
@@ -231,7 +231,7 @@ fn server_ports(sockets: &BoundSockets) -> Vec<ContainerPort> {
     ports.into_iter().take(PORTS_MAX + 1).collect()
 }
 
-fn next_multiple(interval: Duration, now: Instant) -> Instant {
+fn next_aligned_tick(interval: Duration, now: Instant) -> Instant {
     let past = now.saturating_duration_since(*EPOCH).as_nanos() % interval.as_nanos();
     now + interval - Duration::from_nanos(u64::try_from(past).unwrap_or_default())
 }
@@ -251,15 +251,15 @@ mod tests {
         }
     }
 
-    fn observed(tcp: &str, udp: &str, now: Instant) -> Observation {
-        let mut observation = Observation::new("a", None, false, now);
+    fn observed(tcp: &str, udp: &str, now: Instant) -> SocketObserver {
+        let mut observation = SocketObserver::new("a", None, false, now);
         observation.record(sockets(tcp, udp), now);
         observation
     }
 
     #[test]
     fn turns_follow_the_clock_and_not_the_number_of_polls() {
-        let (start, mut turns) = (Instant::now(), Turns::default());
+        let (start, mut turns) = (Instant::now(), ForcedReads::default());
         for (seconds, is_read) in [(1, true), (2, false), (30, false), (31, true)] {
             let mut observations = [observed("", "", start)];
             let now = start + Duration::from_secs(seconds);

@@ -5,10 +5,10 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use catalog::{Port, Protocol, Traits};
+use catalog::{Port, Protocol, Tags};
 use docker::{Container, ContainerMount};
 
-use crate::parse_switch;
+use crate::parse_bool;
 
 /// Label with the name of the service, such as `shop/db`.
 pub const NAME: &str = "SidecarCompose";
@@ -71,7 +71,7 @@ pub(super) fn name(container: &Container) -> Option<&str> {
 
 /// If the container is a running stand-in, returns the service that it stands in for. Lock
 /// containers have the same label but a different command.
-pub(super) fn stood_in_for(container: &Container) -> Option<&str> {
+pub(super) fn stand_in_service(container: &Container) -> Option<&str> {
     let service = container.label(STAND_IN)?;
     (container.is_running() && container.first_argument() == Some("stand-in")).then_some(service)
 }
@@ -116,8 +116,8 @@ pub(super) fn named_ports(
 }
 
 /// Builds the project-related tags of a container's service record. `ports` are the record's ports.
-pub(super) fn traits(container: &Container, ports: &[Port]) -> Traits {
-    let mut traits = Traits::default();
+pub(super) fn tags(container: &Container, ports: &[Port]) -> Tags {
+    let mut traits = Tags::default();
     if name(container).is_none() {
         return traits;
     }
@@ -128,7 +128,7 @@ pub(super) fn traits(container: &Container, ports: &[Port]) -> Traits {
         .filter(|port| port.is_named())
         .filter_map(|port| Some((port.port, port.protocol()?)));
     traits.set_observed_ports(named.filter(|port| !exposed.contains(port)).count());
-    let labelled = container.label(DATA).and_then(parse_switch);
+    let labelled = container.label(DATA).and_then(parse_bool);
     if container.label(DATA) == Some(ACCEPTED_COPY) {
         traits.set_accepted_copy();
     } else if labelled.unwrap_or_else(|| container.has_data_volume()) {

@@ -26,9 +26,9 @@ use crate::Sources;
 
 /// How long to wait for the inspection of a new container. Docker only takes longer while it is
 /// starting the container.
-const DESCRIBED_WITHIN: Duration = Duration::from_millis(4);
+const INSPECT_TIMEOUT: Duration = Duration::from_millis(4);
 /// Delay before retrying after a Docker API error.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Keeps the host's set of published ports up to date, including those of stopped containers, and
 /// retains it while Docker is unreachable. Runs separately from the watcher, because a new
@@ -50,7 +50,7 @@ pub(super) async fn follow(
         let Err(error) = ports.follow(&mut client).await;
         tracing::debug!(%error, "cannot follow the ports of containers");
         ports.end_wait();
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
@@ -71,7 +71,7 @@ impl PublishedPorts {
     async fn follow(&mut self, client: &mut DockerClient) -> Result<Infallible, EngineError> {
         client.negotiate().await?;
 
-        let mut events = client.creations().await?;
+        let mut events = client.create_and_remove_events().await?;
         let listed = client.list().await?.containers;
         let listed: BTreeSet<String> = listed.into_iter().map(|container| container.id).collect();
         self.containers.retain(|id, _| listed.contains(id));
@@ -112,7 +112,7 @@ impl PublishedPorts {
     async fn add_created(&mut self, client: &DockerClient, id: String, ports: BTreeSet<u16>) {
         let host_tx = self.host_tx.clone();
         let mut adding = std::pin::pin!(self.add(client, id));
-        if timeout(DESCRIBED_WITHIN, &mut adding).await.is_err() {
+        if timeout(INSPECT_TIMEOUT, &mut adding).await.is_err() {
             host_tx.send_modify(|host| host.expected = ports);
             adding.await;
             host_tx.send_modify(|host| host.expected.clear());

@@ -20,7 +20,7 @@ use tokio::{sync::watch, time::sleep};
 use super::project::STAND_IN;
 
 /// Delay before retrying after a Docker API error.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Timeout of the ping that detects a shutdown. With socket activation, a request to a daemon that
 /// is shutting down hangs until the next daemon starts.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -31,11 +31,11 @@ pub struct StandInCallers {
     endpoint: EngineEndpoint,
     resolver: Resolver,
     /// The running containers. Empty while there is no event stream, since exits would be missed.
-    running_tx: watch::Sender<Vec<Running>>,
+    running_tx: watch::Sender<Vec<RunningContainer>>,
 }
 
 #[derive(Debug, Clone)]
-struct Running {
+struct RunningContainer {
     id: String,
     name: String,
     networks: Vec<String>,
@@ -54,7 +54,7 @@ impl StandInCallers {
     }
 
     /// Whether a stand-in of a service has to keep serving after its stop signal.
-    pub async fn need(&self, service: &str) -> bool {
+    pub async fn must_keep_serving(&self, service: &str) -> bool {
         let running = self.running_tx.borrow().clone();
         if !has_callers(&running, service) {
             return false;
@@ -71,7 +71,7 @@ impl StandInCallers {
             let Err(error) = self.follow_events().await;
             tracing::debug!(%error, "cannot follow the callers of stand-ins");
             self.running_tx.send_replace(Vec::new());
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -107,7 +107,7 @@ impl StandInCallers {
             {
                 all.retain(|one| one.id != container.id);
                 let networks = container.networks().map(|(name, _)| name.to_owned());
-                all.push(Running {
+                all.push(RunningContainer {
                     id: container.id.clone(),
                     name: container.display_name().to_owned(),
                     networks: networks.collect(),
@@ -123,8 +123,8 @@ impl StandInCallers {
 }
 
 /// The containers that these `docker` commands stop.
-fn stopped_by(commands: &[Vec<String>], all: &[Running]) -> Vec<Running> {
-    let is_named = |container: &&Running| {
+fn stopped_by(commands: &[Vec<String>], all: &[RunningContainer]) -> Vec<RunningContainer> {
+    let is_named = |container: &&RunningContainer| {
         let mut targets = commands
             .iter()
             .flat_map(|args| args.iter().skip_while(|arg| *arg != "stop"));
@@ -134,7 +134,7 @@ fn stopped_by(commands: &[Vec<String>], all: &[Running]) -> Vec<Running> {
     all.iter().filter(is_named).cloned().collect()
 }
 
-fn has_callers(all: &[Running], service: &str) -> bool {
+fn has_callers(all: &[RunningContainer], service: &str) -> bool {
     let stand_ins = all
         .iter()
         .filter(|one| one.stands_in_for.as_deref() == Some(service));
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn callers_share_a_network_with_the_stand_in_and_are_not_stand_ins() {
-        let running = |network: &str, service: Option<&str>| Running {
+        let running = |network: &str, service: Option<&str>| RunningContainer {
             id: String::new(),
             name: String::new(),
             networks: vec![network.to_owned()],

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use docker::Inspected;
+use docker::ContainerDetails;
 
 /// Exit code of a process killed by SIGKILL, e.g. by the OOM killer.
 pub const KILLED: i64 = 137;
@@ -21,7 +21,7 @@ const STOP_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 const GRACE_MARGIN: Duration = Duration::from_secs(5);
 
 /// Returns how long a container may keep running after its stop signal.
-pub(super) fn grace(container: &Inspected) -> Duration {
+pub(super) fn grace_period(container: &ContainerDetails) -> Duration {
     let grace = match container.stop_timeout.map(u64::try_from) {
         None => STOP_TIMEOUT,
         Some(Ok(seconds)) => Duration::from_secs(seconds).clamp(STOP_TIMEOUT, STOP_TIMEOUT_MAX),
@@ -31,8 +31,8 @@ pub(super) fn grace(container: &Inspected) -> Duration {
     grace + GRACE_MARGIN
 }
 
-/// Like [`grace`], for a container whose stop timeout is unknown.
-pub(super) fn default_grace() -> Duration {
+/// Like [`grace_period`], for a container whose stop timeout is unknown.
+pub(super) fn default_grace_period() -> Duration {
     STOP_TIMEOUT + GRACE_MARGIN
 }
 
@@ -49,12 +49,15 @@ mod tests {
             (Some(86400), 605),
             (Some(-1), 605),
         ] {
-            let container = Inspected {
+            let container = ContainerDetails {
                 stop_timeout,
-                ..Inspected::default()
+                ..ContainerDetails::default()
             };
-            assert_eq!(grace(&container), Duration::from_secs(seconds));
+            assert_eq!(grace_period(&container), Duration::from_secs(seconds));
         }
-        assert_eq!(default_grace(), grace(&Inspected::default()));
+        assert_eq!(
+            default_grace_period(),
+            grace_period(&ContainerDetails::default())
+        );
     }
 }

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use docker::{Container, SERVICE_PORT, short_id};
-use sys::text::{abridged, counted};
+use sys::text::{pluralize, truncate_list};
 
-use super::diagnose::absence;
+use super::diagnose::why_not_announced;
 use crate::Instance;
 
 /// Maximum number of containers that are named with their reason; the others are counted.
@@ -30,9 +30,9 @@ pub(super) fn describe_containers(
     let reached = containers.len() - unreached.len();
     let mut summary = format!(
         "{}, {reached} with a reachable ServicePort",
-        counted(containers.len(), "container")
+        pluralize(containers.len(), "container")
     );
-    for reason in abridged(&unreached, NAMED_MAX) {
+    for reason in truncate_list(&unreached, NAMED_MAX) {
         summary.push_str("; ");
         summary.push_str(&reason);
     }
@@ -44,7 +44,7 @@ pub(super) fn describe_containers(
 
 /// Reason why clients do not reach a container by a well-known port; `None` if they do.
 fn unreachable_reason(container: &Container, instance: Option<&Instance>) -> Option<String> {
-    if let Some(problem) = absence(container) {
+    if let Some(problem) = why_not_announced(container) {
         return Some(problem.cause);
     }
     let Some(instance) = instance else {

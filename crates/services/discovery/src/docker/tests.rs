@@ -18,7 +18,7 @@ const WEB_LEAVING: &str = "apply aaaaaaaaaaaa web [32768] leaving";
 
 #[tokio::test]
 async fn lists_containers_then_follows_events() {
-    let mut session = Session::of_web().await;
+    let mut session = Session::with_web().await;
     assert_eq!(session.listed, ["listed aaaaaaaaaaaa web [32768]"]);
 
     let db = container(B, "db", 32769);
@@ -48,7 +48,7 @@ async fn lists_containers_then_follows_events() {
 
 #[tokio::test]
 async fn events_may_span_chunks() {
-    let mut session = Session::of_web().await;
+    let mut session = Session::with_web().await;
     let [pause, die, start] = ["pause", "die", "start"].map(|action| event(action, A));
     for piece in format!("\n{pause}\r\n{die}{start}").as_bytes().chunks(7) {
         session.send(&[str::from_utf8(piece).unwrap()]).await;
@@ -115,7 +115,8 @@ async fn diagnosis_explains_unannounced_containers() {
         with("restarting", "Restarting (1) 2 seconds ago"),
     ]);
     let (naming, resolver) = (Naming::default(), Resolver::default());
-    let diagnoses = diagnose_containers(&engine.endpoint(), &naming, &resolver, PATIENCE).await;
+    let diagnoses =
+        diagnose_containers(&engine.endpoint(), &naming, &resolver, EVENT_TIMEOUT).await;
     let diagnoses = diagnoses.unwrap();
     let absence = |number: usize| {
         let problem = diagnoses[number].absence.as_ref().unwrap();
@@ -138,8 +139,8 @@ async fn stops_on_shutdown_or_closed_receiver() {
     let engine = FakeEngine::start(vec![container(A, "web", 32768)]);
     let source = Source::start(engine.endpoint());
     source.shutdown.cancel();
-    timeout(PATIENCE, source.task).await.unwrap().unwrap();
+    timeout(EVENT_TIMEOUT, source.task).await.unwrap().unwrap();
     let source = Source::start(engine.endpoint());
     drop(source.events_rx);
-    timeout(PATIENCE, source.task).await.unwrap().unwrap();
+    timeout(EVENT_TIMEOUT, source.task).await.unwrap().unwrap();
 }

@@ -4,15 +4,15 @@
 //! An unresponsive daemon is noticed after about 10 s, and retried at least every 5 s. A change to
 //! a container's networks is applied within a second.
 
+mod address_ownership;
 mod callers;
-mod choices;
 mod crash;
 mod instance;
 mod isolation;
+mod network_sharing;
+mod placements;
 mod problems;
-mod residence;
 mod restart;
-mod sharing;
 mod sockets;
 mod tracked;
 
@@ -24,26 +24,28 @@ use std::{
 
 use docker::{
     Container, DockerClient, EngineError, EngineEvent, EventAction, KILL, Listing, Network,
-    Unreadable, is_stop_signal, short_id,
+    UndecodableContainer, is_stop_signal, short_id,
 };
 use net::resolver::Resolver;
 use problem::Reporter;
 use sys::{
     backoff::{Backoff, jittered},
-    task::until,
+    task::sleep_until_some,
 };
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::{
     callers::ListingScope,
-    choices::ChoicesState,
     crash::set_crash,
     instance::has_docker_check,
-    isolation::WayTests,
-    restart::Restart,
-    tracked::{Contradiction, KnownHealth, Listed, TrackedContainers},
+    isolation::ReachabilityTests,
+    placements::PlacementsState,
+    restart::DaemonRestart,
+    tracked::{Contradiction, KnownHealth, ListedState, TrackedContainers},
 };
-use super::{DockerConfig, choice::Projects, looks::Rechecks, observation::Turns, stop, summary};
+use super::{
+    DockerConfig, observation::ForcedReads, placement::Projects, rechecks::Rechecks, stop, summary,
+};
 use crate::{Crash, Instance, SourceEvent, SourceName, SourceSender, status::StatusReporter};
 
 /// Interval of listings: the maximum time for which a lost event goes unnoticed.
@@ -60,7 +62,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long after subscribing with replay the events may be older than the listing.
 const REPLAY_WINDOW: Duration = Duration::from_secs(10);
 /// Maximum delay that a listing may incur from the inspections needed to suggest fix commands.
-const DESCRIBE_WITHIN: Duration = Duration::from_secs(2);
+const INSPECT_BUDGET: Duration = Duration::from_secs(2);
 /// Minimum and maximum delay between attempts to reach the engine.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
@@ -86,8 +88,8 @@ pub(super) struct DockerWatcher {
     /// Problems of services with containers of several projects.
     projects: Reporter,
     /// The Compose containers, and the placements that `sidecar compose` stored for their projects.
-    spread: Projects,
-    choices: ChoicesState,
+    compose_projects: Projects,
+    placements_state: PlacementsState,
     /// Deadline for the inspections needed to suggest fixes.
     describe_until: Instant,
     /// Instances that were announced and not withdrawn, by short ID.
@@ -95,10 +97,10 @@ pub(super) struct DockerWatcher {
     tracked: TrackedContainers,
     /// Containers to refresh later.
     rechecks: Rechecks,
-    way_tests: WayTests,
+    reachability_tests: ReachabilityTests,
     /// Time of the next poll of sockets.
     poll_at: Option<Instant>,
-    turns: Turns,
+    forced_reads: ForcedReads,
     /// Networks that were inspected since the latest listing, by name.
     networks: HashMap<String, Network>,
     /// Timestamp of the latest event in any session, in Unix nanoseconds by the daemon's clock.
@@ -116,7 +118,7 @@ pub(super) struct DockerWatcher {
     lost_at: Option<Instant>,
     /// Whether the hold time has expired since `lost_at`.
     is_expired: bool,
-    restart: Restart,
+    restart: DaemonRestart,
 }
 
 impl DockerWatcher {
@@ -127,17 +129,17 @@ impl DockerWatcher {
             report: StatusReporter::new(SourceName::Docker, config.sources_tx.clone()),
             exits: Reporter::default(),
             projects: Reporter::default(),
-            spread: Projects::default(),
-            choices: ChoicesState::Due,
+            compose_projects: Projects::default(),
+            placements_state: PlacementsState::Due,
             describe_until: now,
             config,
             events_tx,
             announced: BTreeMap::new(),
             tracked: TrackedContainers::default(),
             rechecks: Rechecks::default(),
-            way_tests: WayTests::default(),
+            reachability_tests: ReachabilityTests::default(),
             poll_at: None,
-            turns: Turns::default(),
+            forced_reads: ForcedReads::default(),
             networks: HashMap::new(),
             latest_event: None,
             replay_until: None,
@@ -147,7 +149,7 @@ impl DockerWatcher {
             is_summary_logged: false,
             lost_at: None,
             is_expired: false,
-            restart: Restart::None,
+            restart: DaemonRestart::None,
         }
     }
 
@@ -173,8 +175,8 @@ impl DockerWatcher {
         error: &EngineError,
         backoff: &mut Backoff,
     ) -> Result<Duration, SessionEnd> {
-        self.note_end(error).await?;
-        self.withdraw_ended().await?;
+        self.note_daemon_exit(error).await?;
+        self.withdraw_exited().await?;
         let now = Instant::now();
         let listed_at = self.listed_at.take();
         if listed_at.is_some_and(|at| at.elapsed() >= BACKOFF_RESET_AFTER) {
@@ -194,19 +196,19 @@ impl DockerWatcher {
             let left = hold.map(|hold| hold.saturating_sub(now - lost_at));
             let problem = error.problem(&self.config.endpoint);
             self.report
-                .lost("unreachable", problem, self.announced.len(), left);
+                .mark_lost("unreachable", problem, self.announced.len(), left);
         }
         if hold.is_some_and(|hold| now - lost_at >= hold) {
             self.expire_instances().await?;
         }
         let running_hold = hold.filter(|_| !self.is_expired);
         let left = running_hold.map(|hold| hold.saturating_sub(lost_at.elapsed()));
-        if self.retries_at_once(error) {
+        if self.skips_backoff(error) {
             backoff.reset();
         }
         // Do not back off past the end of the hold time.
         let longest = left.unwrap_or(BACKOFF_MAX).max(BACKOFF_MIN);
-        Ok(jittered(backoff.next_pause()).min(longest))
+        Ok(jittered(backoff.next_delay()).min(longest))
     }
 
     /// Removes the instances of an engine that was unreachable for too long.
@@ -216,8 +218,8 @@ impl DockerWatcher {
         }
         self.is_expired = true;
         let instances = std::mem::take(&mut self.announced).len();
-        self.spread = Projects::default();
-        self.report.expired(instances, "SIDECAR_DOCKER_HOLD");
+        self.compose_projects = Projects::default();
+        self.report.mark_expired(instances, "SIDECAR_DOCKER_HOLD");
         self.publish();
         // Sending an empty listing also withdraws the previous agent's instances, which the cluster
         // still holds.
@@ -237,8 +239,8 @@ impl DockerWatcher {
         self.resync().await?;
         self.lost_at = None;
         self.is_expired = false;
-        self.restart = Restart::None;
-        self.report.following(self.announced.len());
+        self.restart = DaemonRestart::None;
+        self.report.mark_following(self.announced.len());
         self.listed_at = Some(Instant::now());
         self.replay_until = since.map(|_| Instant::now() + REPLAY_WINDOW);
         self.client.read_settings().await?;
@@ -247,16 +249,16 @@ impl DockerWatcher {
             tokio::select! {
                 event = stream.next() => self.handle_event(event?).await?,
                 () = sleep_until(self.next_resync_at()) => self.resync().await?,
-                () = until(self.rechecks.next_deadline()) => self.run_rechecks().await?,
+                () = sleep_until_some(self.rechecks.next_deadline()) => self.run_rechecks().await?,
                 () = sleep_until(seen_at + PING_AFTER_IDLE) => self.client.ping(PING_TIMEOUT).await?,
                 // Socket polls and connection tests do not show that the daemon is alive, so they
                 // do not postpone the ping.
-                () = until(self.poll_at) => {
+                () = sleep_until_some(self.poll_at) => {
                     self.poll_sockets().await?;
                     continue;
                 }
-                step = self.way_tests.next_step() => {
-                    self.follow_ways(step);
+                step = self.reachability_tests.next_step() => {
+                    self.handle_reachability_step(step);
                     continue;
                 }
             }
@@ -277,22 +279,22 @@ impl DockerWatcher {
 
     async fn handle_event(&mut self, event: EngineEvent) -> Result<(), SessionEnd> {
         self.latest_event = self.latest_event.max(event.at);
-        self.time_leases(&event);
+        self.record_lease_times(&event);
         let now = Instant::now();
         match event.action {
-            // Call `note_start` first: it reads how the previous run exited, which `started`
+            // Call `note_start` first: it reads how the previous run exited, which `on_start`
             // resets.
             EventAction::Started(id) => {
                 self.note_start(&id).await;
-                self.tracked.entry(&id).started();
+                self.tracked.entry(&id).on_start();
                 self.refresh(&id).await?;
-                self.refresh_users(&id).await?;
+                self.refresh_network_users(&id).await?;
                 self.withdraw_outdated_crashes().await?;
             }
             EventAction::Removed(id) if self.outlasts_removal(short_id(&id)) => {}
             EventAction::Ended(id) | EventAction::Removed(id) => {
                 self.tracked.entry(&id).is_stopped = true;
-                self.handle_end(&id, None, event.at).await?;
+                self.handle_exit(&id, None, event.at).await?;
             }
             EventAction::Failed {
                 id,
@@ -303,9 +305,9 @@ impl DockerWatcher {
                 let tracked = self.tracked.entry(&id);
                 tracked.is_stopped |= is_stop;
                 tracked.exit_code = exit_code;
-                let crash = self.crash(&id, exit_code, name, event.at);
-                self.handle_end(&id, crash, event.at).await?;
-                self.keep_if_self_removing(&id).await?;
+                let crash = self.crash_from_exit(&id, exit_code, name, event.at);
+                self.handle_exit(&id, crash, event.at).await?;
+                self.keep_if_auto_removed(&id).await?;
             }
             EventAction::Signalled { id, signal } => {
                 self.handle_signal(&id, signal, event.at).await?;
@@ -316,7 +318,7 @@ impl DockerWatcher {
             }
             EventAction::Paused(id) => {
                 self.tracked.entry(&id).set_paused(true, now);
-                self.hold_back(short_id(&id)).await?;
+                self.mark_leaving(short_id(&id)).await?;
             }
             EventAction::Resumed(id) => {
                 self.tracked.entry(&id).set_paused(false, now);
@@ -341,7 +343,7 @@ impl DockerWatcher {
             // it.
             EventAction::Network(id) if self.is_relevant(&id) || self.is_caller(&id) => {
                 self.refresh(&id).await?;
-                self.refresh_users(&id).await?;
+                self.refresh_network_users(&id).await?;
                 self.rechecks.schedule(&id, now);
             }
             EventAction::OutOfMemory(id) => self.note_out_of_memory(&id).await?,
@@ -358,7 +360,7 @@ impl DockerWatcher {
     }
 
     /// Withdraws a container that has exited, or announces its crash.
-    async fn handle_end(
+    async fn handle_exit(
         &mut self,
         id: &str,
         crash: Option<Crash>,
@@ -368,8 +370,8 @@ impl DockerWatcher {
             return Ok(());
         }
         let short = short_id(id);
-        self.tracked.entry(id).ended(Instant::now());
-        self.spread.ended(id);
+        self.tracked.entry(id).on_exit(Instant::now());
+        self.compose_projects.record_exit(id);
         if let Some(crash) = crash
             && let Some(instance) = self.announced.get_mut(short)
         {
@@ -384,11 +386,11 @@ impl DockerWatcher {
         if !self.is_still_restarting(id).await {
             self.tracked.entry(id).restart = None;
             if self.known_crash(short).is_none() {
-                self.report.keep_remarks(|other| other != short);
+                self.report.retain_diagnostics(|other| other != short);
             }
         }
         self.publish();
-        self.refresh_users(id).await
+        self.refresh_network_users(id).await
     }
 
     fn is_replay(&self) -> bool {
@@ -423,17 +425,17 @@ impl DockerWatcher {
         if is_stop_signal(signal) {
             self.tracked
                 .entry(id)
-                .set_stopping(now + stop::default_grace());
-            self.hold_back(short).await?;
+                .set_stopping(now + stop::default_grace_period());
+            self.mark_leaving(short).await?;
         }
         // A killed container cannot serve even as the last instance, and Docker takes tens of
         // milliseconds to report its exit.
         if signal == KILL {
             self.tracked
                 .entry(id)
-                .set_killed(now + stop::default_grace());
+                .set_killed(now + stop::default_grace_period());
             self.delete(short).await?;
-            return self.refresh_users(id).await;
+            return self.refresh_network_users(id).await;
         }
         // Only an inspection shows the container's own stop signal and grace period. That is slow,
         // so the common signals were handled above.
@@ -445,23 +447,23 @@ impl DockerWatcher {
         }
         self.tracked
             .entry(id)
-            .set_stopping(now + stop::grace(&container));
-        self.hold_back(short).await?;
+            .set_stopping(now + stop::grace_period(&container));
+        self.mark_leaving(short).await?;
         // Updates the displayed state.
         self.refresh(id).await?;
-        self.refresh_users(id).await
+        self.refresh_network_users(id).await
     }
 
     /// Whether a container is announced, or its network is used by others.
     fn is_relevant(&self, id: &str) -> bool {
-        self.announced.contains_key(short_id(id)) || self.has_users(id)
+        self.announced.contains_key(short_id(id)) || self.has_network_users(id)
     }
 
     async fn run_rechecks(&mut self) -> Result<(), SessionEnd> {
         for id in self.rechecks.take_due(Instant::now()) {
             self.tracked.entry(&id).health = KnownHealth::Unknown;
             self.refresh(&id).await?;
-            self.refresh_users(&id).await?;
+            self.refresh_network_users(&id).await?;
         }
         Ok(())
     }
@@ -477,13 +479,14 @@ impl DockerWatcher {
         self.latest_listing = Instant::now();
         let (stopped, containers): (Vec<_>, Vec<_>) =
             containers.into_iter().partition(Container::is_stopped);
-        self.note_callers(&containers, ListingScope::AllContainers)
+        self.record_callers(&containers, ListingScope::AllContainers)
             .await;
         self.track_listing(&containers, &stopped, &unreadable);
-        self.spread.listed(containers.iter().chain(&stopped));
-        self.choices = ChoicesState::Due;
-        self.read_choices().await;
-        self.describe_until = self.latest_listing + DESCRIBE_WITHIN;
+        self.compose_projects
+            .apply_listing(containers.iter().chain(&stopped));
+        self.placements_state = PlacementsState::Due;
+        self.read_placements().await;
+        self.describe_until = self.latest_listing + INSPECT_BUDGET;
         self.networks.clear();
         let mut instances = Vec::new();
         for container in &containers {
@@ -522,25 +525,26 @@ impl DockerWatcher {
         &mut self,
         running: &[Container],
         stopped: &[Container],
-        unreadable: &[Unreadable],
+        unreadable: &[UndecodableContainer],
     ) {
         let mut listing = BTreeMap::new();
         for container in running {
             let has_health = container.health().is_some();
-            listing.insert(short_id(&container.id), Listed::Running { has_health });
+            listing.insert(short_id(&container.id), ListedState::Running { has_health });
         }
         for id in unreadable
             .iter()
             .filter_map(|skipped| skipped.id.as_deref())
         {
             // A container that cannot be decoded keeps its last known state.
-            listing.insert(short_id(id), Listed::Running { has_health: true });
+            listing.insert(short_id(id), ListedState::Running { has_health: true });
         }
-        self.report.keep_remarks(|id| listing.contains_key(id));
+        self.report
+            .retain_diagnostics(|id| listing.contains_key(id));
         for container in stopped {
-            listing.insert(short_id(&container.id), Listed::Stopped);
+            listing.insert(short_id(&container.id), ListedState::Stopped);
         }
-        for (id, contradiction) in self.tracked.listed(&listing, self.latest_listing) {
+        for (id, contradiction) in self.tracked.apply_listing(&listing, self.latest_listing) {
             match contradiction {
                 // On a busy host, Docker still lists a container for seconds after it exited.
                 Contradiction::StillListed => {
@@ -581,12 +585,12 @@ impl DockerWatcher {
             // needed.
             return self.resync().await;
         }
-        self.note_callers(&listing.containers, ListingScope::OneContainer)
+        self.record_callers(&listing.containers, ListingScope::OneContainer)
             .await;
         if let Some(container) = container {
             self.note_compose_container(container).await;
         }
-        self.describe_until = Instant::now() + DESCRIBE_WITHIN;
+        self.describe_until = Instant::now() + INSPECT_BUDGET;
         let instance = match container {
             Some(container) => self.map_container(container, &[]).await,
             None => None,
@@ -600,7 +604,7 @@ impl DockerWatcher {
                 // The container has exited in the meantime. Only its exit event or a full listing
                 // can tell a crash from a stop.
                 self.schedule_resync();
-                return self.hold_back(short).await;
+                return self.mark_leaving(short).await;
             }
             return self.delete(short).await;
         };
@@ -617,7 +621,7 @@ impl DockerWatcher {
     }
 
     /// Announces that an instance is stopping or paused.
-    async fn hold_back(&mut self, id: &str) -> Result<(), SessionEnd> {
+    async fn mark_leaving(&mut self, id: &str) -> Result<(), SessionEnd> {
         let Some(instance) = self.announced.get_mut(id) else {
             return Ok(());
         };
@@ -640,11 +644,11 @@ impl DockerWatcher {
     /// Publishes all state derived from the announced instances. Call this before sending their
     /// events, so that a route never exists without its container's address ownership.
     fn publish(&mut self) {
-        self.report.instances(self.announced.len());
-        self.report.name_containers(self.announced.values());
+        self.report.set_instance_count(self.announced.len());
+        self.report.record_container_names(self.announced.values());
         self.publish_exits();
         self.publish_projects();
-        self.publish_residences();
+        self.publish_address_ownership();
     }
 
     async fn send(&self, event: SourceEvent) -> Result<(), SessionEnd> {

@@ -31,7 +31,7 @@ const CREDENTIALS_RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Configuration of the access to the API server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Access {
+pub enum ApiAccess {
     /// Use this address and a service account's files, as mounted in pods.
     Account {
         /// The API server.
@@ -45,7 +45,7 @@ pub enum Access {
     Kubeconfig(PathBuf),
 }
 
-impl fmt::Display for Access {
+impl fmt::Display for ApiAccess {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Account {
@@ -58,7 +58,7 @@ impl fmt::Display for Access {
 
 /// The credentials of one cluster, shared by all its clients.
 pub(super) struct CredentialCache {
-    pub(super) access: Access,
+    pub(super) access: ApiAccess,
     cached: Mutex<CachedCredentials>,
     _reaper: AbortOnDropHandle<()>,
 }
@@ -70,7 +70,7 @@ struct CachedCredentials {
 }
 
 impl CredentialCache {
-    pub(super) fn new(access: Access) -> Self {
+    pub(super) fn new(access: ApiAccess) -> Self {
         let plugins = PluginRunner::default();
         let reaper = sys::task::spawn(plugins.orphans.clone().run(CancellationToken::new()));
         Self {
@@ -96,15 +96,15 @@ impl CredentialCache {
         }
         let read_at = Instant::now();
         let mut credentials = match &self.access {
-            Access::Account {
+            ApiAccess::Account {
                 server,
                 has_tls,
                 directory,
-            } => account(server, *has_tls, directory).await?,
-            Access::Kubeconfig(path) => kubeconfig::read(path, &mut cached.plugins).await?,
+            } => service_account_credentials(server, *has_tls, directory).await?,
+            ApiAccess::Kubeconfig(path) => kubeconfig::read(path, &mut cached.plugins).await?,
         };
         // Like kubectl, send no credentials without TLS, except to localhost for `kubectl proxy`.
-        if credentials.tls.is_none() && !is_this_host(&credentials.server.host) {
+        if credentials.tls.is_none() && !is_localhost(&credentials.server.host) {
             credentials.headers.clear();
         }
         let credentials = Arc::new(credentials);
@@ -125,12 +125,12 @@ impl CredentialCache {
 }
 
 /// Whether connections to this host never leave the machine.
-fn is_this_host(host: &str) -> bool {
+fn is_localhost(host: &str) -> bool {
     let ip = host.parse::<IpAddr>();
     host.is_empty() || host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback())
 }
 
-async fn account(
+async fn service_account_credentials(
     server: &Address,
     has_tls: bool,
     directory: &Path,
@@ -170,11 +170,11 @@ async fn account(
 
 /// The system's certificates, and the cluster's own authority where there is one.
 fn account_certificates(authority: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let mut certificates = trusted_certs::system().unwrap_or_default();
+    let mut certificates = trusted_certs::load_system_roots().unwrap_or_default();
     let fail = |error: &dyn fmt::Display| format!("{}: {error}", authority.display());
     match user_file::read_pem(authority, FILE_BYTES_MAX) {
         Ok(text) => {
-            let parsed = pem::authorities(text.as_bytes());
+            let parsed = pem::ca_bundle(text.as_bytes());
             certificates.extend(parsed.map_err(|error| fail(&error))?);
         }
         Err(error) if certificates.is_empty() || error.kind() == io::ErrorKind::InvalidData => {

@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 use net::{
     client_cert,
     connector::Address,
-    trusted_certs::{self, ValidNames},
+    trusted_certs::{self, NameCheck},
 };
 
 /// Maximum size of a kubeconfig or a certificate file, in bytes.
@@ -57,7 +57,7 @@ pub(super) fn tls(
     identity: Option<ClientCertificate>,
     name: &str,
 ) -> Result<Tls, String> {
-    let config = trusted_certs::client_config(trusted, ValidNames::Alternative);
+    let config = trusted_certs::client_config(trusted, NameCheck::Alternative);
     let config = config.map_err(|error| format!("certificate authority: {error}"))?;
     let config = match identity {
         None => config.with_no_client_auth(),

@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use super::yaml::parse;
-use sys::programs::{command::Group, reaper::ProcessReaper};
+use sys::subprocess::{command::ProcessGroup, reaper::ProcessReaper};
 
 /// Timeout of a plug-in. Generous, because some query a remote server.
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -93,7 +93,7 @@ impl PluginRunner {
         directory: &Path,
         cluster: &Value,
     ) -> Result<Credential, String> {
-        let info = plugin.info(cluster);
+        let info = plugin.exec_info(cluster);
         if let Some((cached, input, credential)) = &self.cached
             && (cached, input) == (plugin, &info)
             && credential.is_valid()
@@ -109,7 +109,7 @@ impl PluginRunner {
 
 impl Plugin {
     /// Builds the plug-in's input, the value of `KUBERNETES_EXEC_INFO`.
-    fn info(&self, cluster: &Value) -> String {
+    fn exec_info(&self, cluster: &Value) -> String {
         let wants_cluster = self.provide_cluster_info == Some(true);
         let info = json!({
             "apiVersion": self.api_version,
@@ -142,10 +142,16 @@ impl Plugin {
             .env("KUBERNETES_EXEC_INFO", info)
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
-        let started = Group::start(&mut command, orphans);
+        let started = ProcessGroup::start(&mut command, orphans);
         let mut group = started.map_err(|error| format!("cannot be run: {error}"))?;
         let (output, errors) = (group.child.stdout.take(), group.child.stderr.take());
-        let ended = async { tokio::join!(text(output), text(errors), group.child.wait()) };
+        let ended = async {
+            tokio::join!(
+                read_limited(output),
+                read_limited(errors),
+                group.child.wait()
+            )
+        };
         let (output, errors, status) = timeout(PLUGIN_TIMEOUT, ended)
             .await
             .map_err(|_| format!("did not finish within {PLUGIN_TIMEOUT:?} and was killed"))?;
@@ -161,7 +167,7 @@ impl Plugin {
 }
 
 /// Reads up to [`OUTPUT_BYTES_MAX`] from a pipe, and discards the rest.
-async fn text(pipe: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
+async fn read_limited(pipe: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
     let mut text = Vec::new();
     if let Some(mut pipe) = pipe {
         // After a read error the text is incomplete, which the parser detects.

@@ -101,32 +101,32 @@ async fn load(path: &Path, plugins: &mut PluginRunner) -> Result<ClusterCredenti
     // silently ignored.
     invisible::check_lines(&text).map_err(|(line, found)| format!("line {line}: {found}"))?;
     let file: File = parse(text.as_bytes())?;
-    let context = given(&file.current_context).ok_or("current-context: it is not set")?;
-    let context = named(&file.contexts, context)
+    let context = non_empty(&file.current_context).ok_or("current-context: it is not set")?;
+    let context = find_named(&file.contexts, context)
         .flatten()
         .ok_or("current-context: contexts has no such name")?;
-    let cluster = named(&file.clusters, &context.cluster)
+    let cluster = find_named(&file.clusters, &context.cluster)
         .flatten()
         .ok_or("clusters: the entry for the current context is missing")?;
     // Like kubectl, accepts a context without a user, which has no credentials.
-    let user = match given(&context.user) {
-        Some(name) => {
-            named(&file.users, name).ok_or("users: the entry for the current context is missing")?
-        }
+    let user = match non_empty(&context.user) {
+        Some(name) => find_named(&file.users, name)
+            .ok_or("users: the entry for the current context is missing")?,
         None => None,
     };
     let nobody = User::default();
     let user = user.unwrap_or(&nobody);
-    refuse_unsupported(cluster, user)?;
+    reject_unsupported(cluster, user)?;
 
     let directory = path.parent().unwrap_or(path);
     let (data, file) = (
         &cluster.certificate_authority_data,
         &cluster.certificate_authority,
     );
-    let authority = content(directory, "certificate-authority", data, file).await?;
+    let authority = read_data_or_file(directory, "certificate-authority", data, file).await?;
     let exec_cluster_info = cluster.exec_cluster_info(authority.as_deref());
-    let (headers, certified) = identity(directory, user, &exec_cluster_info, plugins).await?;
+    let (headers, certified) =
+        client_credentials(directory, user, &exec_cluster_info, plugins).await?;
 
     let has_tls_settings = authority.is_some() || certified.is_some();
     let url = server_url(cluster, has_tls_settings)?;
@@ -135,14 +135,15 @@ async fn load(path: &Path, plugins: &mut PluginRunner) -> Result<ClusterCredenti
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let tls = if is_encrypted {
         let trusted = match authority {
-            Some(text) => pem::authorities(&text)
-                .map_err(|error| format!("certificate-authority: {error}"))?,
-            None => sys::task::spawn_blocking(trusted_certs::system)
+            Some(text) => {
+                pem::ca_bundle(&text).map_err(|error| format!("certificate-authority: {error}"))?
+            }
+            None => sys::task::spawn_blocking(trusted_certs::load_system_roots)
                 .await
                 .map_err(|error| error.to_string())?
                 .map_err(|error| error.to_string())?,
         };
-        let name = given(&cluster.tls_server_name).unwrap_or(host);
+        let name = non_empty(&cluster.tls_server_name).unwrap_or(host);
         Some(tls(trusted, certified, name)?)
     } else {
         None
@@ -162,7 +163,7 @@ async fn load(path: &Path, plugins: &mut PluginRunner) -> Result<ClusterCredenti
 
 /// URL of the server. Like kubectl, accepts one without a scheme, which means HTTPS where TLS is configured.
 fn server_url(cluster: &Cluster, has_tls_settings: bool) -> Result<Uri, &'static str> {
-    let text = given(&cluster.server).ok_or("server: it is not set")?;
+    let text = non_empty(&cluster.server).ok_or("server: it is not set")?;
     let url = match text.contains("://") {
         true => text.parse(),
         false if has_tls_settings => format!("https://{text}").parse(),
@@ -173,13 +174,13 @@ fn server_url(cluster: &Cluster, has_tls_settings: bool) -> Result<Uri, &'static
         .ok_or("server: it is not an https or http URL")
 }
 
-fn refuse_unsupported(cluster: &Cluster, user: &User) -> Result<(), &'static str> {
+fn reject_unsupported(cluster: &Cluster, user: &User) -> Result<(), &'static str> {
     if cluster.insecure_skip_tls_verify == Some(true) {
         return Err(
             "insecure-skip-tls-verify is not supported; set the cluster's certificate-authority",
         );
     }
-    if given(&cluster.proxy_url).is_some() {
+    if non_empty(&cluster.proxy_url).is_some() {
         return Err("proxy-url is not supported; specify a server that this host reaches directly");
     }
     if user.auth_provider.is_some() {
@@ -192,29 +193,29 @@ fn refuse_unsupported(cluster: &Cluster, user: &User) -> Result<(), &'static str
 }
 
 /// Credentials of the client: headers of each request, and a certificate.
-async fn identity(
+async fn client_credentials(
     directory: &Path,
     user: &User,
     cluster: &Value,
     plugins: &mut PluginRunner,
 ) -> Result<(HeaderMap, Option<ClientCertificate>), String> {
     let (data, file) = (&user.client_certificate_data, &user.client_certificate);
-    let mut certificate = content(directory, "client-certificate", data, file).await?;
+    let mut certificate = read_data_or_file(directory, "client-certificate", data, file).await?;
     let (data, file) = (&user.client_key_data, &user.client_key);
-    let mut key = content(directory, "client-key", data, file).await?;
-    let token_file = content(directory, "tokenFile", &None, &user.token_file).await;
+    let mut key = read_data_or_file(directory, "client-key", data, file).await?;
+    let token_file = read_data_or_file(directory, "tokenFile", &None, &user.token_file).await;
     let token_file = token_file.and_then(|token| {
         let token = token.map(|file| bearer(&"tokenFile", &String::from_utf8_lossy(&file)));
         token.transpose()
     });
     // Like kubectl, prefers the file, which may be newer, and uses `token` if the file has none.
     let token_file = match token_file {
-        Err(_) if given(&user.token).is_some() => None,
+        Err(_) if non_empty(&user.token).is_some() => None,
         token => token?,
     };
     let authorization = if let Some(token) = token_file {
         Some(token)
-    } else if let Some(token) = given(&user.token) {
+    } else if let Some(token) = non_empty(&user.token) {
         Some(bearer(&"token", token)?)
     } else if let (Some(name), Some(password)) = (&user.username, &user.password) {
         let both = BASE64.encode(format!("{name}:{password}").as_bytes());
@@ -224,7 +225,7 @@ async fn identity(
         let pem = |text: Option<String>| text.map(|key| Zeroizing::new(key.into_bytes()));
         certificate = pem(credential.client_certificate_data).or(certificate);
         key = pem(credential.client_key_data).or(key);
-        let token = given(&credential.token);
+        let token = non_empty(&credential.token);
         token.map(|token| bearer(&"exec", token)).transpose()?
     } else {
         None
@@ -239,7 +240,7 @@ async fn identity(
         headers.append(HeaderName::from_static(name), header("as", value)?);
     }
     let certified = match (certificate, key) {
-        (Some(certificate), Some(key)) => Some(certified(&certificate, &key)?),
+        (Some(certificate), Some(key)) => Some(parse_client_certificate(&certificate, &key)?),
         (Some(_), None) => return Err("client-key: client-certificate needs it".to_owned()),
         (None, _) => None,
     };
@@ -260,7 +261,7 @@ impl Cluster {
     }
 }
 
-fn certified(certificate: &[u8], key: &[u8]) -> Result<ClientCertificate, String> {
+fn parse_client_certificate(certificate: &[u8], key: &[u8]) -> Result<ClientCertificate, String> {
     let chain = pem::certificates(certificate);
     let chain = chain.map_err(|error| format!("client-certificate: {error}"))?;
     let key = pem::private_key(key).map_err(|error| format!("client-key: {error}"))?;
@@ -275,30 +276,30 @@ fn header(key: &str, text: &str) -> Result<HeaderValue, String> {
 }
 
 /// Finds the list entry with this name. The inner `None` means that it has no value.
-fn named<'a, T>(list: &'a Option<Vec<Named<T>>>, name: &str) -> Option<Option<&'a T>> {
+fn find_named<'a, T>(list: &'a Option<Vec<Named<T>>>, name: &str) -> Option<Option<&'a T>> {
     let mut list = list.iter().flatten();
     Some(list.find(|entry| entry.name == name)?.what.as_ref())
 }
 
 /// Treats an empty string as unset.
-fn given(text: &Option<String>) -> Option<&str> {
+fn non_empty(text: &Option<String>) -> Option<&str> {
     text.as_deref().filter(|text| !text.is_empty())
 }
 
 /// Content of `{key}-data`, or of the file that the key names, relative to `directory`.
-async fn content(
+async fn read_data_or_file(
     directory: &Path,
     key: &str,
     data: &Option<String>,
     file: &Option<String>,
 ) -> Result<Option<Zeroizing<Vec<u8>>>, String> {
-    if let Some(data) = given(data) {
+    if let Some(data) = non_empty(data) {
         // The base64 text may contain line breaks.
         let content = BASE64_MIME_PERMISSIVE.decode(data.as_bytes());
         let content = content.map_err(|_| format!("{key}-data: it is not base64"))?;
         return Ok(Some(Zeroizing::new(content)));
     }
-    let Some(file) = given(file) else {
+    let Some(file) = non_empty(file) else {
         return Ok(None);
     };
     let path = directory.join(file);

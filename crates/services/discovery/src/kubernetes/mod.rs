@@ -49,15 +49,15 @@ use self::{
 };
 use super::{SourceEvent, SourceName, SourceSender, Sources, status::StatusReporter};
 use net::{connector::Dialer, resolver::Resolver};
-use sys::task::until;
+use sys::task::sleep_until_some;
 
-pub use self::access::Access;
+pub use self::access::ApiAccess;
 
 /// Selection of the announced pods, and access to the API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KubernetesConfig {
     /// The API server.
-    pub access: Access,
+    pub access: ApiAccess,
     /// The namespace to watch for pods and Services; `None` means all namespaces.
     pub namespace: Option<String>,
     /// Whether to announce the pods of all nodes, instead of only this node's.
@@ -113,7 +113,7 @@ pub async fn preview(
     }
     let remarks = latest.remarks.iter();
     let problems = remarks.flat_map(|(subject, remarks)| problems(subject, remarks));
-    Ok((store.instances(), problems.collect()))
+    Ok((store.instance_count(), problems.collect()))
 }
 
 /// Converts the diagnostics of a pod or node to problems, skipping [`TERMINATING`].
@@ -195,7 +195,7 @@ impl KubernetesSource {
                 event = reflectors.nodes.next() => {
                     self.handle(event, KubernetesStore::apply_node).await
                 }
-                () = until(self.hold_expires_at()) => self.expire_instances().await,
+                () = sleep_until_some(self.hold_expires_at()) => self.expire_instances().await,
             };
             if let Err(ReceiverClosed) = taken {
                 return;
@@ -222,13 +222,13 @@ impl KubernetesSource {
                 // Report one outage as one stable problem, whichever watch failed last.
                 if let Some(first) = self.unwatched.values().flatten().next().cloned() {
                     self.report
-                        .lost("unreachable", first, self.store.instances(), left);
+                        .mark_lost("unreachable", first, self.store.instance_count(), left);
                 }
             }
             ReflectorEvent::Listing => {
                 self.unwatched.entry(T::PLURAL).or_default();
                 if self.lost_at.is_none() {
-                    self.report.enter("listing");
+                    self.report.set_state("listing");
                 }
             }
             ReflectorEvent::Watching => {
@@ -239,8 +239,8 @@ impl KubernetesSource {
                         let update = self.store.relist();
                         self.send_update(update).await?;
                     }
-                    let instances = self.store.instances();
-                    if self.report.following(instances) {
+                    let instances = self.store.instance_count();
+                    if self.report.mark_following(instances) {
                         tracing::info!(instances, "watching the Kubernetes API");
                     }
                 }
@@ -257,17 +257,21 @@ impl KubernetesSource {
                 .map(|(subject, _)| &**subject)
                 .collect();
             self.report
-                .keep_remarks(|subject| subjects.contains(subject));
+                .retain_diagnostics(|subject| subjects.contains(subject));
         }
         for (subject, remarks) in &update.remarks {
             let state = remarks.iter().find(|remark| *remark == TERMINATING);
-            self.report
-                .remark(subject, subject, state.cloned(), problems(subject, remarks));
+            self.report.set_diagnostics(
+                subject,
+                subject,
+                state.cloned(),
+                problems(subject, remarks),
+            );
         }
         if update.events.is_empty() {
             return Ok(());
         }
-        self.report.instances(self.store.instances());
+        self.report.set_instance_count(self.store.instance_count());
         for event in update.events {
             self.send(event).await?;
         }
@@ -291,7 +295,7 @@ impl KubernetesSource {
     async fn expire_instances(&mut self) -> Result<(), ReceiverClosed> {
         self.is_expired = true;
         self.report
-            .expired(self.store.instances(), "SIDECAR_KUBERNETES_HOLD");
+            .mark_expired(self.store.instance_count(), "SIDECAR_KUBERNETES_HOLD");
         let update = self.store.withdraw_all();
         self.send_update(update).await
     }

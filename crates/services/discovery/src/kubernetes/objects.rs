@@ -103,13 +103,13 @@ impl KubernetesObject for Pod {
                 .parse()
                 .unwrap_or(Timestamp::EPOCH),
             node: text(&spec["nodeName"]),
-            state: state(object),
+            state: pod_state(object),
         };
         (text(&meta["uid"]), pod)
     }
 }
 
-fn state(pod: &Value) -> PodState {
+fn pod_state(pod: &Value) -> PodState {
     if pod["metadata"]["deletionTimestamp"].is_string() {
         return PodState::Terminating;
     }

@@ -5,7 +5,7 @@
 
 use std::{pin::Pin, time::Duration};
 
-use problem::{Problem, shell_word};
+use problem::{Problem, shell_quote};
 use tokio::time::{Instant, sleep_until};
 
 use super::{
@@ -155,7 +155,7 @@ impl<T: KubernetesObject> ReflectorTask<T> {
             self.backoff.reset();
         }
         let pause = self.retry_after.take().unwrap_or_default();
-        self.next_at = now + jittered(self.backoff.next_pause()).max(pause);
+        self.next_at = now + jittered(self.backoff.next_delay()).max(pause);
         // Restart the grace period when the server goes from unreachable to responding, or back.
         let has_answered = matches!(error, ReflectorError::Watch(_));
         self.failing_since
@@ -196,7 +196,7 @@ impl<T: KubernetesObject> ReflectorTask<T> {
                 let namespace = self.list_watch.selection.namespace.as_deref();
                 let problem = problem
                     .fix("grant the permission, using the manifests in the sidecar repository");
-                problem.run(grant(T::PLURAL, namespace))
+                problem.run(grant_command(T::PLURAL, namespace))
             }
             _ => problem.fix("read the log of the API server"),
         }
@@ -204,11 +204,11 @@ impl<T: KubernetesObject> ReflectorTask<T> {
 
     /// Takes one step towards the next item, and returns it once it is complete.
     async fn step(&mut self) -> Result<Option<ReflectorEvent<T>>, ReflectorError> {
-        if let Some(event) = self.list_watch.event() {
+        if let Some(event) = self.list_watch.pop_event() {
             return Ok(Some(ReflectorEvent::Event(event)));
         }
         if let Some(watch) = &mut self.watch {
-            match watch.more().await? {
+            match watch.next_chunk().await? {
                 Some(bytes) => self.list_watch.receive(&bytes)?,
                 None => {
                     self.watch = None;
@@ -239,7 +239,7 @@ impl<T: KubernetesObject> ReflectorTask<T> {
             self.opened_at = Some(Instant::now());
             return Ok(Some(ReflectorEvent::Watching));
         }
-        let body = response.whole().await?;
+        let body = response.read_body().await?;
         if !status.is_success() {
             return Err(self.list_watch.receive_error(status.as_u16(), &body).into());
         }
@@ -250,13 +250,13 @@ impl<T: KubernetesObject> ReflectorTask<T> {
 
 /// Returns the `kubectl` command that grants read access to this kind of object, in one namespace
 /// or in all.
-fn grant(kind: &str, namespace: Option<&str>) -> String {
+fn grant_command(kind: &str, namespace: Option<&str>) -> String {
     match (kind, namespace) {
         ("nodes", _) | (_, Some("default")) => "kubectl apply -f docs/kubernetes/rbac.yaml".into(),
         (_, None) => "kubectl apply -f docs/kubernetes/rbac-all-namespaces.yaml".into(),
         (_, Some(namespace)) => format!(
             "sed {} docs/kubernetes/rbac-namespace.yaml | kubectl apply -f -",
-            shell_word(&format!("s/namespace: shop/namespace: {namespace}/"))
+            shell_quote(&format!("s/namespace: shop/namespace: {namespace}/"))
         ),
     }
 }
@@ -278,14 +278,14 @@ mod tests {
 
     use super::*;
     use crate::kubernetes::{
-        access::{Access, CredentialCache},
+        access::{ApiAccess, CredentialCache},
         objects::Node,
     };
     use net::{connector::Dialer, resolver::Resolver};
 
     fn task() -> ReflectorTask<Node> {
         let connector = Connector {
-            credential_cache: Arc::new(CredentialCache::new(Access::Kubeconfig("none".into()))),
+            credential_cache: Arc::new(CredentialCache::new(ApiAccess::Kubeconfig("none".into()))),
             dialer: Dialer::new(Resolver::default()),
             timeout: Duration::from_secs(10),
         };
@@ -306,7 +306,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn forbidden_is_tolerated_briefly_after_an_outage() {
         let mut task = task();
-        let away = ReflectorError::Api(ApiError::Late(Duration::ZERO));
+        let away = ReflectorError::Api(ApiError::TimedOut(Duration::ZERO));
         for _ in 0..8 {
             assert!(task.handle_error(&away).is_some());
             advance(Duration::from_secs(1)).await;
@@ -322,9 +322,9 @@ mod tests {
         // Go servers return 400 for plain HTTP on a TLS port.
         assert!(advice(400).contains("SIDECAR_KUBECONFIG"));
         assert!(advice(403).ends_with("/rbac.yaml"));
-        assert!(grant("pods", Some("default")).ends_with("/rbac.yaml"));
-        assert!(grant("pods", None).ends_with("/rbac-all-namespaces.yaml"));
-        assert!(grant("pods", Some("orders")).contains("/rbac-namespace.yaml"));
+        assert!(grant_command("pods", Some("default")).ends_with("/rbac.yaml"));
+        assert!(grant_command("pods", None).ends_with("/rbac-all-namespaces.yaml"));
+        assert!(grant_command("pods", Some("orders")).contains("/rbac-namespace.yaml"));
     }
 
     #[tokio::test(start_paused = true)]

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use catalog::{Port, ProxyMode, Service, Status, Timestamp};
-use problem::shell_word;
+use problem::shell_quote;
 
 use super::{
     objects::{
@@ -14,7 +14,7 @@ use super::{
     },
     watch::Event,
 };
-use crate::{CheckSpec, EngineHealth, Instance, SourceEvent, find_forbidden_char, parse_switch};
+use crate::{CheckSpec, EngineHealth, Instance, SourceEvent, find_forbidden_char, parse_bool};
 
 /// Maximum number of objects of a kind: twice as many as the largest clusters have.
 const OBJECTS_MAX: usize = 300_000;
@@ -59,7 +59,7 @@ impl KubernetesStore {
     }
 
     /// Number of announced pods.
-    pub(super) fn instances(&self) -> usize {
+    pub(super) fn instance_count(&self) -> usize {
         self.announced.len()
     }
 
@@ -186,7 +186,7 @@ impl KubernetesStore {
         let is_elsewhere = self.node.as_ref().is_some_and(|node| *node != pod.node);
         let name = pod.label(NAME_LABEL);
         let is_incomplete = key.is_empty() || name.is_empty() || pod.node.is_empty();
-        let is_hidden = parse_switch(pod.label(DISCOVER_LABEL)) == Some(false);
+        let is_hidden = parse_bool(pod.label(DISCOVER_LABEL)) == Some(false);
         if is_elsewhere || is_incomplete || is_hidden || pod.state == PodState::Ended {
             return (None, Vec::new());
         }
@@ -219,7 +219,7 @@ impl KubernetesStore {
             status: Status::Unknown,
             weight: None,
             locality: None,
-            traits: catalog::Traits::default(),
+            traits: catalog::Tags::default(),
         };
         let mistakes = crate::balancing::apply(&mut service, |name| {
             pod.settings.get(name).map(String::as_str)
@@ -250,8 +250,8 @@ impl KubernetesStore {
         let mut instance = Instance::new(service, check);
         let healthy = Some(healthy);
         instance.engine_health = Some(EngineHealth { healthy, output });
-        let (namespace, name) = (shell_word(&pod.namespace), shell_word(&pod.name));
-        instance.guidance.inspection = format!("kubectl describe pod -n {namespace} {name}");
+        let (namespace, name) = (shell_quote(&pod.namespace), shell_quote(&pod.name));
+        instance.guidance.inspect_command = format!("kubectl describe pod -n {namespace} {name}");
         (Some(instance), remarks)
     }
 }
@@ -321,7 +321,7 @@ fn open_ports(
                     port: port.node_port,
                     service_port: port.port,
                     ip: ip.to_string(),
-                    access: catalog::Access::Public,
+                    access: catalog::PortAccess::Public,
                     claim_state: catalog::ClaimState::Holding,
                 });
             }

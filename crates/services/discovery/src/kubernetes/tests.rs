@@ -83,7 +83,7 @@ impl Server {
     }
 }
 
-pub(super) async fn count_instances(access: Access) -> Result<usize, String> {
+pub(super) async fn count_instances(access: ApiAccess) -> Result<usize, String> {
     let config = KubernetesConfig {
         access,
         namespace: None,
@@ -98,9 +98,9 @@ pub(super) async fn count_instances(access: Access) -> Result<usize, String> {
 }
 
 /// Access with the service account in `directory`.
-fn account(directory: &Path, host: &str, port: u16, has_tls: bool) -> Access {
+fn account(directory: &Path, host: &str, port: u16, has_tls: bool) -> ApiAccess {
     let (host, directory) = (host.to_owned(), directory.to_owned());
-    Access::Account {
+    ApiAccess::Account {
         server: Address { host, port },
         has_tls,
         directory,

@@ -48,7 +48,7 @@ pub(super) enum ApiError {
     #[error("TLS failed: {0}")]
     Tls(std::io::Error),
     #[error("no answer within {0:?}")]
-    Late(Duration),
+    TimedOut(Duration),
     #[error("the connection broke: {0}")]
     Http(#[from] hyper::Error),
     #[error("its answer has more than {} bytes at once", PAGE_BYTES_MAX)]
@@ -119,7 +119,7 @@ impl Transport {
         let limit = self.connector.timeout;
         let request = request(api_request, credentials).map_err(ApiError::Credentials)?;
         let sent = timeout(limit, self.send(request, credentials)).await;
-        let (head, body, connection) = sent.map_err(|_| ApiError::Late(limit))??;
+        let (head, body, connection) = sent.map_err(|_| ApiError::TimedOut(limit))??;
         let status = head.status;
         let is_stream = api_request.is_watch && status.is_success();
         if !is_stream {
@@ -127,9 +127,9 @@ impl Transport {
         }
         Ok(ApiResponse {
             status,
-            retry_after: head.headers.get(RETRY_AFTER).and_then(pause),
+            retry_after: head.headers.get(RETRY_AFTER).and_then(parse_retry_after),
             body,
-            silence: if is_stream { WATCH_IDLE_TIMEOUT } else { limit },
+            read_timeout: if is_stream { WATCH_IDLE_TIMEOUT } else { limit },
         })
     }
 
@@ -194,7 +194,7 @@ fn request(
 }
 
 /// Value of `Retry-After` in seconds, the form that API servers use.
-fn pause(value: &HeaderValue) -> Option<Duration> {
+fn parse_retry_after(value: &HeaderValue) -> Option<Duration> {
     let seconds = value.to_str().ok()?.trim().parse().ok()?;
     Some(Duration::from_secs(seconds).min(RETRY_AFTER_MAX))
 }
@@ -206,23 +206,26 @@ pub(super) struct ApiResponse {
     pub(super) retry_after: Option<Duration>,
     body: Body,
     /// Timeout for each chunk of the body.
-    silence: Duration,
+    read_timeout: Duration,
 }
 
 impl ApiResponse {
     /// Returns the next chunk of the body, or `None` at the end.
-    pub(super) async fn more(&mut self) -> Result<Option<Bytes>, ApiError> {
-        let piece = timeout(self.silence, self.body.next()).await;
-        Ok(piece.map_err(|_| ApiError::Late(self.silence))??)
+    pub(super) async fn next_chunk(&mut self) -> Result<Option<Bytes>, ApiError> {
+        let piece = timeout(self.read_timeout, self.body.next()).await;
+        Ok(piece.map_err(|_| ApiError::TimedOut(self.read_timeout))??)
     }
 
     /// The whole body, up to the size limit.
-    pub(super) async fn whole(self) -> Result<Bytes, ApiError> {
-        let whole = self.body.whole(PAGE_BYTES_MAX, Some(self.silence)).await;
+    pub(super) async fn read_body(self) -> Result<Bytes, ApiError> {
+        let whole = self
+            .body
+            .read_to_end(PAGE_BYTES_MAX, Some(self.read_timeout))
+            .await;
         whole.map_err(|error| match error {
             BodyError::Http(error) => error.into(),
             BodyError::TooLong(_) => ApiError::TooLong,
-            BodyError::Silent(limit) => ApiError::Late(limit),
+            BodyError::IdleTimeout(limit) => ApiError::TimedOut(limit),
         })
     }
 }

@@ -116,7 +116,7 @@ impl<T: KubernetesObject> ListWatch<T> {
     }
 
     /// Takes the next event from the responses. Drain all events before the next request.
-    pub(super) fn event(&mut self) -> Option<Event<T>> {
+    pub(super) fn pop_event(&mut self) -> Option<Event<T>> {
         self.events.pop_front()
     }
 

@@ -11,9 +11,9 @@ use tokio::time::Instant;
 use tracing::info;
 
 use super::{
-    dead_address::{Checks, Observation, Outage},
+    failover::{AddressHealth, CheckSummary, Outage},
     former_addresses::FormerAddresses,
-    own_name::Listening,
+    own_hostname::ListenScope,
     port_tests::{PortKey, PortTests},
 };
 
@@ -30,13 +30,13 @@ pub(super) struct DnsName {
     pub(super) address: Option<IpAddr>,
     pub(super) former: FormerAddresses,
     /// Only set if the name is this host's own: for each port, where its server was seen listening.
-    pub(super) own_ports: Option<BTreeMap<PortKey, Listening>>,
+    pub(super) own_ports: Option<BTreeMap<PortKey, ListenScope>>,
     outage: Option<Outage>,
 }
 
 impl DnsName {
     /// Creates a name whose last address is known.
-    pub(super) fn at(address: IpAddr) -> Self {
+    pub(super) fn with_address(address: IpAddr) -> Self {
         Self {
             address: Some(address),
             ..Self::default()
@@ -105,7 +105,7 @@ impl DnsName {
         let before = own_ports.clone();
         own_ports.retain(|port, _| self.ports.contains(port));
         own_ports.extend(self.ports.iter().filter_map(|&port| {
-            let listening = Listening::of(
+            let listening = ListenScope::from_tests(
                 tests.is_open(address, port)?,
                 tests.is_open(local_ip, port)?,
             );
@@ -116,7 +116,7 @@ impl DnsName {
 
     /// If the address in use has failed, switches to one of the `alternatives` and returns it.
     /// `failing` is [`catalog::LocalHost::failing_targets`].
-    pub(super) fn leave_dead_address(
+    pub(super) fn fail_over(
         &mut self,
         alternatives: &[IpAddr],
         tests: &PortTests,
@@ -131,11 +131,11 @@ impl DnsName {
             results.sum()
         };
         let checks = self.instances.iter().map(|id| match failing.get(id) {
-            None => Checks::Passing,
-            Some(addresses) if addresses.contains(&old) => Checks::Failed,
-            Some(_) => Checks::Pending,
+            None => CheckSummary::Passing,
+            Some(addresses) if addresses.contains(&old) => CheckSummary::Failed,
+            Some(_) => CheckSummary::Pending,
         });
-        let current = Observation {
+        let current = AddressHealth {
             address: old,
             checks: checks.min()?,
             ports: self.tcp_ports().count(),
@@ -158,7 +158,7 @@ impl DnsName {
     }
 
     /// Where the server of a port listens, if this is the host's own name.
-    pub(super) fn listening(&self, port: PortKey) -> Listening {
+    pub(super) fn listening(&self, port: PortKey) -> ListenScope {
         let listening = self.own_ports.as_ref().and_then(|ports| ports.get(&port));
         listening.copied().unwrap_or_default()
     }

@@ -18,14 +18,14 @@ use net::{
     resolver::{NameTracker, Resolver},
 };
 use problem::Problem;
-use sys::task::until;
+use sys::task::sleep_until_some;
 use tokio::{sync::watch, task::JoinSet, time::Instant};
 use tracing::info;
 
 use super::{
     StaticConfig,
     dns_name::DnsName,
-    own_name::{Listening, is_own_name},
+    own_hostname::{ListenScope, is_own_name},
     port_tests::{PortKey, PortTests},
 };
 use crate::Instance;
@@ -69,7 +69,7 @@ impl DnsNames {
         let mut names = BTreeMap::new();
         for (name, address) in &host_tx.borrow().static_addresses {
             tracker.insert(name, Some(*address));
-            names.insert(name.clone(), DnsName::at(*address));
+            names.insert(name.clone(), DnsName::with_address(*address));
         }
         Self {
             tracker,
@@ -86,8 +86,8 @@ impl DnsNames {
     /// Follows the names of `instances` from now on, and waits for the addresses of new ones, at most for `timeout`.
     pub async fn follow(&mut self, instances: &[Instance], timeout: Duration) {
         self.set_instances(instances);
-        self.tracker.settle(timeout).await;
-        self.take_addresses();
+        self.tracker.wait_for_first_results(timeout).await;
+        self.apply_lookups();
         // Test the host's own name first, so that its ports are never announced at the wrong
         // address. These tests are local and fast.
         let tests = PortTests::run(self.ports_to_test(|name| name.own_ports.is_some())).await;
@@ -112,7 +112,7 @@ impl DnsNames {
             .set_names(&self.names.keys().map(String::as_str).collect());
         let closing = instances
             .iter()
-            .filter(|instance| instance.service.traits.closes());
+            .filter(|instance| instance.service.traits.closes_connections());
         self.closing_services = closing
             .map(|instance| instance.service.name.clone())
             .collect();
@@ -124,10 +124,10 @@ impl DnsNames {
         loop {
             let has_changed = tokio::select! {
                 () = self.tracker.changed() => {
-                    self.take_addresses();
+                    self.apply_lookups();
                     true
                 }
-                () = until(self.tests_due) => {
+                () = sleep_until_some(self.tests_due) => {
                     let ports = self.ports_to_test(|_| true);
                     sys::task::spawn_in(&mut self.tests, PortTests::run(ports));
                     self.tests_due = None;
@@ -142,12 +142,17 @@ impl DnsNames {
     }
 
     /// Applies the results of the DNS lookups.
-    fn take_addresses(&mut self) {
+    fn apply_lookups(&mut self) {
         for (text, address) in self.tracker.addresses() {
             let Some(name) = self.names.get_mut(&text) else {
                 continue;
             };
-            name.resolve_to(&text, address, self.tracker.listed(&text), Instant::now());
+            name.resolve_to(
+                &text,
+                address,
+                self.tracker.resolved_addresses(&text),
+                Instant::now(),
+            );
             // With a loopback address to advertise, all hosts are on this machine.
             let is_own =
                 is_own_name(&text, address, &self.hostnames) && !self.advertise_ip.is_loopback();
@@ -176,7 +181,7 @@ impl DnsNames {
         for (text, name) in &mut self.names {
             has_changed |= name.locate_servers(tests, local_ip);
             let alternatives = self.tracker.alternatives(text);
-            if let Some(address) = name.leave_dead_address(&alternatives, tests, &failing, now) {
+            if let Some(address) = name.fail_over(&alternatives, tests, &failing, now) {
                 info!(name = text, %address, "an address of a DNS name has failed, so another one is used");
                 self.tracker.switch(text, address);
                 has_changed = true;
@@ -202,7 +207,7 @@ impl DnsNames {
             let ports = name
                 .ports
                 .iter()
-                .filter(|port| name.listening(**port) == Listening::Both);
+                .filter(|port| name.listening(**port) == ListenScope::Both);
             loopback_ports.extend(ports.filter_map(|port| Some((*port, name.address?))));
         }
         self.host_tx.send_if_modified(|host| {
@@ -239,8 +244,8 @@ impl DnsNames {
                 continue;
             };
             port.ip = match name.listening(key) {
-                Listening::Loopback => address.to_string(),
-                Listening::Advertised | Listening::Both => self.advertise_ip.to_string(),
+                ListenScope::Loopback => address.to_string(),
+                ListenScope::Advertised | ListenScope::Both => self.advertise_ip.to_string(),
             };
             former.extend(name.former.abandoned());
             if name.own_ports.is_some() {

@@ -14,7 +14,7 @@ const SERIES_GAP: Duration = Duration::from_secs(300);
 /// Number of changes in a series that count as failovers: one, and its failback.
 const FAILOVERS_MAX: u32 = 2;
 /// A rotation is over after this many times the longest gap between its changes.
-const GAPS_AWAITED: u32 = 3;
+const ROTATION_END_GAPS: u32 = 3;
 /// Minimum time without a change before a rotation is over. Name servers with inconsistent caches
 /// cause a short rotation after a failover.
 const ROTATION_MIN: Duration = Duration::from_secs(15);
@@ -26,14 +26,14 @@ const ADDRESSES_MAX: usize = 4;
 pub(super) struct FormerAddresses {
     /// Oldest first, without the current one.
     addresses: Vec<IpAddr>,
-    series: Option<Series>,
+    series: Option<ChangeSeries>,
     /// End of the current rotation, unless the name changes again.
     rotates_until: Option<Instant>,
 }
 
 /// Changes that have followed each other within [`SERIES_GAP`].
 #[derive(Debug, Clone, Copy)]
-struct Series {
+struct ChangeSeries {
     changes: u32,
     last_change: Instant,
     longest_gap: Duration,
@@ -53,18 +53,18 @@ impl FormerAddresses {
     /// Records that DNS has stopped listing the address in use.
     pub(super) fn count_change(&mut self, now: Instant) {
         let series = match self.series {
-            Some(series) if now - series.last_change < SERIES_GAP => Series {
+            Some(series) if now - series.last_change < SERIES_GAP => ChangeSeries {
                 changes: series.changes.saturating_add(1),
                 last_change: now,
                 longest_gap: series.longest_gap.max(now - series.last_change),
             },
-            _ => Series {
+            _ => ChangeSeries {
                 changes: 1,
                 last_change: now,
                 longest_gap: Duration::ZERO,
             },
         };
-        let awaited = (series.longest_gap * GAPS_AWAITED).clamp(ROTATION_MIN, SERIES_GAP);
+        let awaited = (series.longest_gap * ROTATION_END_GAPS).clamp(ROTATION_MIN, SERIES_GAP);
         self.rotates_until = (series.changes > FAILOVERS_MAX).then(|| now + awaited);
         self.series = Some(series);
     }

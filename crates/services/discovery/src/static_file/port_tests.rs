@@ -27,7 +27,7 @@ impl PortTests {
     /// Tests these ports. UDP ports must be on this host.
     pub(super) async fn run(ports: Vec<(IpAddr, PortKey)>) -> Self {
         let tests = stream::iter(ports).map(|(ip, (protocol, port))| async move {
-            let listens = hairpin::listens(protocol, SocketAddr::new(ip, port));
+            let listens = hairpin::is_listening(protocol, SocketAddr::new(ip, port));
             (
                 (ip, (protocol, port)),
                 timeout(TIMEOUT, listens).await == Ok(true),

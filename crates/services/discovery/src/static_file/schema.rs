@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, fmt, net::IpAddr};
 
-use crate::{Remark, balancing};
+use crate::{Diagnostic, balancing};
 use catalog::{LocalityPolicy, Port, Protocol, ProxyMode, Service, Status, Timestamp};
 use serde::de::{
     Deserialize, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
@@ -36,7 +36,7 @@ pub(super) struct RawService {
     pub(super) hostname: String,
     pub(super) proxy_mode: String,
     pub(super) weight: Weight,
-    pub(super) locality: Preference,
+    pub(super) locality: LocalitySetting,
     sticky: Setting,
     backup: Setting,
     plain_backup: SharedSetting,
@@ -57,8 +57,8 @@ pub(super) struct RawCheck {
     pub(super) kind: String,
     pub(super) args: String,
     pub(super) headers: Headers,
-    pub(super) interval: Length,
-    pub(super) timeout: Length,
+    pub(super) interval: DurationText,
+    pub(super) timeout: DurationText,
     pub(super) rise: Count,
     pub(super) fall: Count,
 }
@@ -89,7 +89,7 @@ macro_rules! object {
                             let key = invisible::trim(&key);
                             $(if key.eq_ignore_ascii_case($key) {
                                 let value = map.next_value();
-                                if let Some(value) = value.map_err(|error| within(concat!(".", $key), error))? {
+                                if let Some(value) = value.map_err(|error| prefix_error_path(concat!(".", $key), error))? {
                                     object.$field = value;
                                 }
                                 continue;
@@ -125,7 +125,7 @@ impl RawService {
         record
     }
 
-    fn add_balancing(&self, record: &mut Service) -> Vec<Remark> {
+    fn add_balancing(&self, record: &mut Service) -> Vec<Diagnostic> {
         balancing::apply(record, |name| match name {
             balancing::STICKY => Some(&self.sticky.0),
             balancing::BACKUP => Some(&self.backup.0),
@@ -148,7 +148,7 @@ impl RawService {
             port: raw.port.0,
             service_port: raw.service_port.0,
             ip: or(&raw.ip, &ip.to_string()),
-            access: catalog::Access::Public,
+            access: catalog::PortAccess::Public,
             claim_state: catalog::ClaimState::Holding,
         };
         let proxy_mode = self.proxy_mode.trim_matches(is_invisible);
@@ -170,7 +170,7 @@ impl RawService {
             status: Status::Unknown,
             weight: self.weight.0,
             locality: self.locality.0,
-            traits: catalog::Traits::default(),
+            traits: catalog::Tags::default(),
         }
     }
 
@@ -282,10 +282,10 @@ macro_rules! scalar {
 /// A duration in Go's format, kept as text; empty when not given. The health checks validate its
 /// range.
 #[derive(Debug, Default)]
-pub(super) struct Length(pub(super) String);
+pub(super) struct DurationText(pub(super) String);
 
-scalar!(Length, "a duration such as \"3s\", \"1m30s\" or \"500ms\"", visit_str(Str: &str) => |text| {
-    (text.is_empty() || parse_duration(text).is_some()).then(|| Length(text.to_owned()))
+scalar!(DurationText, "a duration such as \"3s\", \"1m30s\" or \"500ms\"", visit_str(Str: &str) => |text| {
+    (text.is_empty() || parse_duration(text).is_some()).then(|| DurationText(text.to_owned()))
 });
 
 /// Header fields by name.
@@ -348,9 +348,9 @@ scalar!(Weight, "a weight from 1 to 255", visit_u64(Unsigned: u64) => |number| {
 
 /// A preference for near instances; `None` when not given.
 #[derive(Debug, Default)]
-pub(super) struct Preference(pub(super) Option<LocalityPolicy>);
+pub(super) struct LocalitySetting(pub(super) Option<LocalityPolicy>);
 
-impl<'de> Deserialize<'de> for Preference {
+impl<'de> Deserialize<'de> for LocalitySetting {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
         let policy = LocalityPolicy::parse(&text);
@@ -374,7 +374,7 @@ scalar!(Count, "a number of results in a row such as 3",
 
 /// Prepends a position, `.Key` or `[index]`, to an error's text, so that nested positions form a
 /// path: `[0].Service.Ports[1].Port: …`. `serde_json` keeps line and column at the text's end.
-fn within<E: Error>(place: impl fmt::Display, error: E) -> E {
+fn prefix_error_path<E: Error>(place: impl fmt::Display, error: E) -> E {
     let text = error.to_string();
     let joint = if text.starts_with(['.', '[']) {
         ""
@@ -404,7 +404,9 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for List<T> {
                 loop {
                     let index = items.len();
                     let item = seq.next_element();
-                    match item.map_err(|error| within(format_args!("[{index}]"), error))? {
+                    match item
+                        .map_err(|error| prefix_error_path(format_args!("[{index}]"), error))?
+                    {
                         None => return Ok(List(items)),
                         Some(_) if index == TARGETS_MAX => {
                             let most = format_args!("more than {TARGETS_MAX} items");

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio::{sync::mpsc, task::JoinHandle, time::timeout};
 
 use super::*;
-use sys::files::file_watcher::LOOK_INTERVAL;
+use sys::files::file_watcher::POLL_INTERVAL;
 
 fn config(path: impl Into<PathBuf>) -> StaticConfig {
     let advertise_ip = "10.77.0.1".parse().unwrap();
@@ -408,7 +408,7 @@ impl Watched {
 
     /// Published status of the source.
     fn status(&self) -> Value {
-        let document: Value = self.sources_tx.borrow().document();
+        let document: Value = self.sources_tx.borrow().to_json();
         document["sources"]["static"].clone()
     }
 
@@ -469,11 +469,11 @@ async fn reload_rereads_the_file_at_once() {
     let mut watched = Watched::start(Some(&file(&["a"])));
     assert_eq!(watched.names().await, ["a"]);
     // Between two polls, and without a change of the file.
-    tokio::time::sleep(LOOK_INTERVAL / 2).await;
+    tokio::time::sleep(POLL_INTERVAL / 2).await;
     let requested = tokio::time::Instant::now();
     watched.reload_tx.send_modify(|count| *count += 1);
     assert_eq!(watched.names().await, ["a"]);
-    assert!(requested.elapsed() < LOOK_INTERVAL / 2);
+    assert!(requested.elapsed() < POLL_INTERVAL / 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -501,7 +501,7 @@ async fn status_reports_errors_with_their_position() {
     watched.replace("[{\"Service\": {\"Name\": \"q\", \"ProxyMode\": \"quic\"}}]");
     watched.listing().await;
     until(&watched, "following").await;
-    let document: Value = watched.sources_tx.borrow().document();
+    let document: Value = watched.sources_tx.borrow().to_json();
     let remark = document["remarks"][0]["remarks"][0].as_str().unwrap();
     assert!(remark.contains("ProxyMode \"quic\""), "{remark}");
 }
@@ -557,7 +557,7 @@ async fn errors_have_kinds_and_invalid_content_is_a_problem_while_it_lasts() {
         (error.state(), &problem.what),
         ("invalid", &error.to_string())
     );
-    watcher.reporter.lost(error.state(), problem, 0, None);
+    watcher.reporter.mark_lost(error.state(), problem, 0, None);
     assert_eq!(watcher.reporter.outage.problems().len(), 1);
     std::fs::write(&path, "[]").unwrap();
     let instances = read(&watcher.config).await.unwrap();

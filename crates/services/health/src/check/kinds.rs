@@ -1,14 +1,14 @@
 //! Checks built from the evaluated text of their arguments. Pure.
 
 use catalog::Protocol;
-use discovery::{Instance, Remark};
+use discovery::{Diagnostic, Instance};
 use net::{
     connector::Address,
     http_client::{
-        HeaderMap, HeaderName, HeaderValue, check_url, shown_reason, without_credentials,
+        HeaderMap, HeaderName, HeaderValue, check_url, redact_reason, without_credentials,
     },
 };
-use sys::programs::shell_words;
+use sys::subprocess::shell_words;
 
 use super::{Check, GrpcTarget, HEADER, port};
 
@@ -24,7 +24,7 @@ pub(super) fn http_get(url: String, headers: HeaderMap) -> Result<Check, String>
 }
 
 /// Fields that describe the connection or the body of a request. The client sets them.
-const FRAMING: [&str; 4] = [
+const FRAMING_HEADERS: [&str; 4] = [
     "connection",
     "content-length",
     "transfer-encoding",
@@ -34,12 +34,14 @@ const FRAMING: [&str; 4] = [
 const HEADERS_MAX: usize = 64;
 
 /// Header fields of an HTTP check. Invalid ones are left out, with a notice.
-pub(super) fn headers(instance: &Instance, notices: &mut Vec<Remark>) -> HeaderMap {
+pub(super) fn headers(instance: &Instance, notices: &mut Vec<Diagnostic>) -> HeaderMap {
     let mut headers = HeaderMap::new();
     for (name, value) in &instance.check.headers.0 {
         let field = (name.parse::<HeaderName>(), value.parse::<HeaderValue>());
         let reason = match field {
-            (Ok(name), _) if FRAMING.contains(&name.as_str()) => "the agent sets this field",
+            (Ok(name), _) if FRAMING_HEADERS.contains(&name.as_str()) => {
+                "the agent sets this field"
+            }
             _ if headers.len() == HEADERS_MAX => "there are more than 64",
             (Ok(name), Ok(mut value)) => {
                 value.set_sensitive(true);
@@ -50,7 +52,7 @@ pub(super) fn headers(instance: &Instance, notices: &mut Vec<Remark>) -> HeaderM
             (_, Err(_)) => "its value has characters that are not allowed in header fields",
         };
         let text = format!("header {name:?} of the health check is ignored: {reason}");
-        notices.push(Remark::new(text).remove(&format!("{HEADER}{name}")));
+        notices.push(Diagnostic::new(text).remove_label(&format!("{HEADER}{name}")));
     }
     headers
 }
@@ -73,7 +75,7 @@ pub(super) fn external(line: &str) -> Result<Check, String> {
 pub(super) fn tcp(text: &str, instance: &Instance) -> Result<Check, String> {
     let authority = text.strip_prefix("tcp://").unwrap_or(text);
     let address = Address::parse(authority).map_err(|error| {
-        let error = shown_reason(text, error);
+        let error = redact_reason(text, error);
         let text = without_credentials(text);
         format!("Tcp needs host:port as its argument, not {text:?}: {error}")
     })?;
@@ -106,7 +108,7 @@ pub(super) fn any_tcp(instance: &Instance) -> Option<Check> {
 /// `grpcs` or `https` for TLS.
 pub(super) fn grpc(text: &str) -> Result<Check, String> {
     let fail = |error: String| {
-        let error = shown_reason(text, error);
+        let error = redact_reason(text, error);
         let text = without_credentials(text);
         format!("Grpc needs host:port or host:port/service as its argument, not {text:?}: {error}")
     };

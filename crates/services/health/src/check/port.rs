@@ -9,7 +9,7 @@ use catalog::{Port, Protocol, Service};
 
 use super::ARGS;
 use crate::arguments::PortCall;
-use discovery::{Instance, Remark, binding::Binding};
+use discovery::{Diagnostic, Instance, binding::Binding};
 use net::connector::Address;
 
 /// Maximum number of ServicePorts in one remedy.
@@ -71,7 +71,7 @@ pub(super) fn is_unchecked(instance: &Instance) -> bool {
 /// Whether the [`default_port`] is known not to speak HTTP, by its number in the container. All ports of an unlabelled
 /// container count: the image of a database exposes the usual one even if the server listens at another.
 pub(super) fn is_known_not_http(instance: &Instance) -> bool {
-    let inside = default_port(instance).map(|port| inner_port(instance, port));
+    let inside = default_port(instance).map(|port| container_port_of(instance, port));
     let others = instance
         .container_ports
         .iter()
@@ -83,7 +83,7 @@ pub(super) fn is_known_not_http(instance: &Instance) -> bool {
 }
 
 /// The number of a port inside its container.
-pub(super) fn inner_port(instance: &Instance, port: &Port) -> u16 {
+pub(super) fn container_port_of(instance: &Instance, port: &Port) -> u16 {
     binding_of(instance, port).map_or(port.port, |binding| binding.container_port)
 }
 
@@ -156,7 +156,7 @@ fn bracketed(address: IpAddr) -> String {
 }
 
 /// Notice for a template call that found no port, with a suggested call.
-pub(super) fn missing_port(call: PortCall, instance: &Instance) -> Remark {
+pub(super) fn missing_port_notice(call: PortCall, instance: &Instance) -> Diagnostic {
     let PortCall { protocol, number } = call;
     let ports = service_ports(instance, number, protocol);
     let calls = ports.iter().map(|port| PortCall {
@@ -165,10 +165,10 @@ pub(super) fn missing_port(call: PortCall, instance: &Instance) -> Remark {
     });
     let mut remedy: Vec<String> = calls.map(|call| call.to_string()).collect();
     if remedy.is_empty() {
-        remedy.push(first_service_port(call, instance));
+        remedy.push(suggest_service_port(call, instance));
     }
     let remedy = remedy.join(" or ");
-    let remark = Remark::new(format!(
+    let remark = Diagnostic::new(format!(
         "{call} is -1 because the instance has no ServicePort {number}; write {remedy}"
     ));
     let (Some(meant), Some(args)) = (ports.first(), &instance.check.args) else {
@@ -178,11 +178,11 @@ pub(super) fn missing_port(call: PortCall, instance: &Instance) -> Remark {
         [number, (*meant).into()].map(|port| format!("{} {port} ", protocol.as_str()));
     // Normalise the calls so that a space always follows the number.
     let args = args.replace(&format!("{number}}}}}"), &format!("{number} }}}}"));
-    remark.set(ARGS, args.replace(&wrong, &right))
+    remark.set_label(ARGS, args.replace(&wrong, &right))
 }
 
 /// Suggests an example template call, and the ServicePort to add so that it works.
-fn first_service_port(call: PortCall, instance: &Instance) -> String {
+fn suggest_service_port(call: PortCall, instance: &Instance) -> String {
     let number = SERVICE_PORT_EXAMPLE.into();
     let example = PortCall { number, ..call };
     let inside = instance

@@ -10,9 +10,9 @@ use std::{net::IpAddr, ops::Range};
 
 use catalog::{Port, Protocol};
 
-use super::{ARGS, CheckDefaults, CheckKind, KIND, port::inner_port};
+use super::{ARGS, CheckDefaults, CheckKind, KIND, port::container_port_of};
 use crate::arguments;
-use discovery::{Instance, OwnNetwork, Remark};
+use discovery::{ContainerNetworkInfo, Diagnostic, Instance};
 use net::connector::Address;
 
 /// Commands that request their URL from the host. Others, such as `docker exec`, may request it
@@ -23,20 +23,20 @@ const ZONES: [&str; 2] = [".sidecar", ".sidecar.local"];
 
 /// A check whose address is not that of its instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Misdirection {
+pub(super) enum WrongTarget {
     /// The check's result says nothing about the instance, even if it passes.
-    Certain(Remark),
+    Certain(Diagnostic),
     /// The address may be intentional, e.g. with an `/etc/hosts` entry or a server on the host.
     /// This is only shown if the check gets no response.
-    Possible(Remark),
+    Possible(Diagnostic),
 }
 
 /// Examines the address in the arguments of a check.
-pub(super) fn examine(
+pub(super) fn diagnose(
     kind: CheckKind,
     instance: &Instance,
     defaults: &CheckDefaults,
-) -> Option<Misdirection> {
+) -> Option<WrongTarget> {
     let args = instance.check.args.as_deref()?;
     let (span, default_port) = authority(kind, args)?;
     let written = &args[span.clone()];
@@ -44,12 +44,12 @@ pub(super) fn examine(
     let address = Address::parse(&evaluated.text)
         .or_else(|_| Address::parse(&format!("{}:{default_port}", evaluated.text)))
         .ok()?;
-    let mistake = find_mistake(&address, kind, instance, defaults)?;
+    let mistake = find_target_error(&address, kind, instance, defaults)?;
     let text = format!("the health check connects to {written}, {}", mistake.reason);
-    let remark = match right_authority(&mistake, address.port, instance, defaults) {
+    let remark = match corrected_authority(&mistake, address.port, instance, defaults) {
         Some(right) => {
             let corrected = [&args[..span.start], &right, &args[span.end..]].concat();
-            Remark::new(format!("{text}; write {right}")).set(ARGS, corrected)
+            Diagnostic::new(format!("{text}; write {right}")).set_label(ARGS, corrected)
         }
         None => {
             let kind = match kind {
@@ -57,16 +57,18 @@ pub(super) fn examine(
                 _ => CheckKind::Tcp,
             };
             let text = format!("{text}; use {} without arguments", kind.as_str());
-            Remark::new(text).set(KIND, kind.as_str()).remove(ARGS)
+            Diagnostic::new(text)
+                .set_label(KIND, kind.as_str())
+                .remove_label(ARGS)
         }
     };
     Some(match mistake.is_certain {
-        true => Misdirection::Certain(remark),
-        false => Misdirection::Possible(remark),
+        true => WrongTarget::Certain(remark),
+        false => WrongTarget::Possible(remark),
     })
 }
 
-struct Mistake<'a> {
+struct TargetError<'a> {
     /// Explains what is wrong with the address. Completes "the health check connects to ADDRESS,
     /// …".
     reason: &'static str,
@@ -75,12 +77,12 @@ struct Mistake<'a> {
     is_certain: bool,
 }
 
-fn find_mistake<'a>(
+fn find_target_error<'a>(
     address: &Address,
     kind: CheckKind,
     instance: &'a Instance,
     defaults: &CheckDefaults,
-) -> Option<Mistake<'a>> {
+) -> Option<TargetError<'a>> {
     let (name, number) = (address.host.to_ascii_lowercase(), address.port);
     let ip = name.parse::<IpAddr>().ok();
     let is_loopback = ["", "localhost"].contains(&&*name)
@@ -96,7 +98,7 @@ fn find_mistake<'a>(
     if is_data_plane {
         // A host process that listens on this port on all addresses may respond directly.
         let may_answer = instance.own_network.is_none() && by_real_port.is_some();
-        return (by_service_port.is_some() && !may_answer).then_some(Mistake {
+        return (by_service_port.is_some() && !may_answer).then_some(TargetError {
             reason: "the port of its own service, which is routed to any \
                      healthy instance rather than this one",
             meant: by_service_port,
@@ -107,7 +109,7 @@ fn find_mistake<'a>(
     let network = instance.own_network.as_ref()?;
     let by_inner_port = ports
         .clone()
-        .find(|port| inner_port(instance, port) == number);
+        .find(|port| container_port_of(instance, port) == number);
     let meant = by_inner_port.or(by_service_port).or(by_real_port);
     let is_own_port = meant.is_some() || instance.container_ports.contains(&number);
     // A command's options or a `Host` header may route the check through a reverse proxy on the
@@ -119,14 +121,14 @@ fn find_mistake<'a>(
         // A ServicePort is wrong whatever the name resolves to, since the container has no such
         // port.
         let is_service_port = by_service_port.is_some() && by_inner_port.or(by_real_port).is_none();
-        return Some(Mistake {
+        return Some(TargetError {
             reason: "but the check runs on the host, and only containers know that name",
             meant,
             is_certain: is_plain && is_service_port,
         });
     }
     let is_suspect = is_own_port || (is_loopback && kind != CheckKind::External);
-    (is_host && is_suspect && !network.published.contains(&number)).then_some(Mistake {
+    (is_host && is_suspect && !network.published.contains(&number)).then_some(TargetError {
         reason: "which is a port of this host and not of the container",
         meant,
         is_certain: is_plain && is_own_port,
@@ -135,8 +137,8 @@ fn find_mistake<'a>(
 
 /// Returns the correct `host:port` template for the instance, if there is one. `number` is the port
 /// that the check currently uses.
-fn right_authority(
-    mistake: &Mistake<'_>,
+fn corrected_authority(
+    mistake: &TargetError<'_>,
     number: u16,
     instance: &Instance,
     defaults: &CheckDefaults,
@@ -150,7 +152,7 @@ fn right_authority(
         None => return None,
     };
     let ip = port.ip.parse::<IpAddr>().unwrap_or(defaults.advertise_ip);
-    let has_ip = |network: &OwnNetwork| network.addresses.contains(&ip);
+    let has_ip = |network: &ContainerNetworkInfo| network.addresses.contains(&ip);
     let host = if port.is_private() || ip == defaults.advertise_ip {
         "{{ host }}"
     } else if instance.own_network.as_ref().is_some_and(has_ip) {
@@ -201,9 +203,9 @@ fn authority(kind: CheckKind, args: &str) -> Option<(Range<usize>, u16)> {
 mod tests {
     use std::time::Duration;
 
-    use catalog::Access;
+    use catalog::PortAccess;
     use discovery::{
-        Edit,
+        ContainerEdit,
         binding::{Binding, HostAddress},
     };
 
@@ -223,7 +225,7 @@ mod tests {
 
     fn instance(place: Place, kind: &str, args: &str) -> Instance {
         let mut instance = tests::instance("a", Some(kind), Some(args));
-        let mut network = OwnNetwork {
+        let mut network = ContainerNetworkInfo {
             names: vec!["shop".to_owned()],
             addresses: vec![[172, 17, 0, 2].into()],
             published: Vec::new(),
@@ -241,7 +243,7 @@ mod tests {
             }
             Place::Private => {
                 let port = &mut instance.service.ports.as_mut().unwrap()[0];
-                (port.ip, port.port, port.access) = ("172.17.0.2".into(), 80, Access::Tunnel);
+                (port.ip, port.port, port.access) = ("172.17.0.2".into(), 80, PortAccess::Tunnel);
             }
         }
         instance.own_network = Some(network);
@@ -254,13 +256,13 @@ mod tests {
         let (host, bind) = ([10, 0, 0, 1].into(), [192, 168, 168, 168].into());
         let defaults = CheckDefaults::new(host, bind, "", Duration::ZERO, Duration::ZERO);
         let kind = CheckKind::parse(instance.check.kind.as_deref().unwrap()).unwrap();
-        let (word, remark) = match examine(kind, instance, &defaults) {
+        let (word, remark) = match diagnose(kind, instance, &defaults) {
             None => return String::new(),
-            Some(Misdirection::Certain(remark)) => ("certain", remark),
-            Some(Misdirection::Possible(remark)) => ("possible", remark),
+            Some(WrongTarget::Certain(remark)) => ("certain", remark),
+            Some(WrongTarget::Possible(remark)) => ("possible", remark),
         };
         assert!(!remark.text.contains("s3cret"), "{remark}");
-        let Edit::Label(_, Some(value)) = &remark.edits[0] else {
+        let ContainerEdit::Label(_, Some(value)) = &remark.edits[0] else {
             panic!("{remark:?}");
         };
         let value = value.replace("{{ host }}:{{ tcp 8080 }}", "RIGHT");

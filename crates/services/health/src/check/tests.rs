@@ -33,8 +33,8 @@ fn instance(kind: &str, args: &str) -> Instance {
 /// The check of an instance, and its notices.
 fn planned(instance: &Instance) -> (Check, Vec<String>) {
     let plan = plan(instance, &defaults("/version"));
-    let notices = plan.notices.iter().chain(&plan.default);
-    (plan.check, notices.map(Remark::to_string).collect())
+    let notices = plan.notices.iter().chain(&plan.default_notice);
+    (plan.check, notices.map(Diagnostic::to_string).collect())
 }
 
 fn spec(kind: Option<&str>, args: Option<&str>) -> (Check, String) {
@@ -162,7 +162,7 @@ fn default_check_uses_the_first_tcp_port() {
         port: 32768,
         service_port: 0,
         ip: ip.to_owned(),
-        access: catalog::Access::Public,
+        access: catalog::PortAccess::Public,
         claim_state: catalog::ClaimState::Holding,
     };
     let tcp = |ip| port("tcp", ip);

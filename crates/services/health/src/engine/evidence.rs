@@ -13,7 +13,10 @@ const SHOWN_BYTES_MAX: usize = 1024;
 
 /// Builds the operator-facing record of a check result, including the known cause of a failure.
 pub(super) fn evidence(outcome: &CheckOutcome, plan: &CheckPlan, now: Instant) -> CheckEvidence {
-    let has_answered = outcome.result.as_ref().is_err_and(ProbeFailure::is_answer);
+    let has_answered = outcome
+        .result
+        .as_ref()
+        .is_err_and(ProbeFailure::has_responded);
     let (summary, output) = match (&outcome.result, plan.cause(has_answered)) {
         (Ok(success), _) => (success.summary.clone(), success.output.as_str()),
         (Err(failure), None) => (failure.to_string(), failure.output()),
@@ -27,7 +30,7 @@ pub(super) fn evidence(outcome: &CheckOutcome, plan: &CheckPlan, now: Instant) -
         summary,
         verdict: match &outcome.result {
             Ok(success) => success.summary.clone(),
-            Err(failure) => failure.verdict(),
+            Err(failure) => failure.public_summary(),
         },
         output: truncate(output).to_owned(),
     }

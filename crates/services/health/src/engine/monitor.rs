@@ -16,7 +16,7 @@ use crate::{
     LocalUpdate,
     check::CheckPlan,
     flap_damping::CheckState,
-    listening::{self, Fault},
+    listening::{self, ListenFault},
     named_ports::NamedPorts,
     probe::{Probe, ProbeFailure},
     status::CheckEvidence,
@@ -28,13 +28,13 @@ pub(super) const START_PERIOD: Duration = Duration::from_secs(30);
 /// The parts of a [`MonitoredInstance`], besides the check state, that are carried over when the
 /// instance changes.
 #[derive(Default)]
-struct Kept {
+struct CarriedState {
     last: Option<CheckEvidence>,
     findings: Findings,
     /// Kept because a new reporter would log each ongoing problem as resolved and raised again.
     reporter: Reporter,
     starting_until: Option<Instant>,
-    fault: Option<Fault>,
+    fault: Option<ListenFault>,
     refusing: Option<Vec<u16>>,
 }
 
@@ -58,7 +58,7 @@ impl<P: Probe> HealthChecker<P> {
         let unaffected = previous
             .take_if(|previous| previous.plan == plan && previous.service == instance.service);
         if let Some(mut monitored) = unaffected {
-            let update = monitored.follow(instance);
+            let update = monitored.apply_metadata(instance);
             self.monitored
                 .insert(monitored.service.id.clone(), monitored);
             return update;
@@ -67,18 +67,18 @@ impl<P: Probe> HealthChecker<P> {
         // A container that crashes or starts again is another process: its results start over.
         let previous =
             previous.filter(|previous| previous.plan.crash().is_some() == plan.crash().is_some());
-        let state = self.first_state(&instance.service, &plan, previous.as_ref(), predecessor);
+        let state = self.initial_state(&instance.service, &plan, previous.as_ref(), predecessor);
         let kept = match previous {
-            Some(previous) => previous.end(&plan),
-            None => Kept {
+            Some(previous) => previous.into_carried_state(&plan),
+            None => CarriedState {
                 starting_until: instance
                     .guidance
                     .is_new
                     .then(|| Instant::now() + START_PERIOD),
-                ..Kept::default()
+                ..CarriedState::default()
             },
         };
-        let monitored = self.begin(instance, plan, state, kept);
+        let monitored = self.start_tasks(instance, plan, state, kept);
         Some(self.publish(monitored))
     }
 
@@ -87,7 +87,7 @@ impl<P: Probe> HealthChecker<P> {
         // If the port already needed the TCP fallback, do not send it another HTTP request.
         if let (Some(trial), Some(previous)) = (&plan.trial, previous)
             && trial.fallback == previous.plan.check
-            && previous.plan.default.is_some()
+            && previous.plan.default_notice.is_some()
         {
             plan.fall_back();
         }
@@ -95,7 +95,7 @@ impl<P: Probe> HealthChecker<P> {
     }
 
     /// Returns the state in which the check of `plan` begins.
-    fn first_state(
+    fn initial_state(
         &self,
         service: &Service,
         plan: &CheckPlan,
@@ -117,16 +117,17 @@ impl<P: Probe> HealthChecker<P> {
     }
 
     /// Starts the tasks of an instance.
-    fn begin(
+    fn start_tasks(
         &mut self,
         instance: Instance,
         plan: CheckPlan,
         state: CheckState,
-        kept: Kept,
+        kept: CarriedState,
     ) -> MonitoredInstance {
         // Outcomes of the previous task may still be queued. The new generation makes `handle_outcome` drop them.
         self.generation += 1;
-        let container = listening::Container::of(&instance).filter(|_| plan.crash().is_none());
+        let container = listening::ExaminedContainer::from_instance(&instance)
+            .filter(|_| plan.crash().is_none());
         let (fault, examination) = match container {
             // Discovery already knows a project container's sockets, so no examination is needed.
             Some(container) if instance.service.traits.is_in_project() => {
@@ -141,7 +142,7 @@ impl<P: Probe> HealthChecker<P> {
             None => (None, None),
         };
         MonitoredInstance {
-            task: self.start(&instance.service, &plan),
+            task: self.spawn_check(&instance.service, &plan),
             container_names: instance.container_names(),
             has_dns_names: instance.written_ports.is_some(),
             service: instance.service,
@@ -153,7 +154,7 @@ impl<P: Probe> HealthChecker<P> {
             reporter: kept.reporter,
             starting_until: kept.starting_until,
             start_reporter: Reporter::default(),
-            refusing: kept.refusing,
+            refusing_ports: kept.refusing,
             fault,
             examination,
             generation: self.generation,
@@ -192,7 +193,7 @@ impl<P: Probe> HealthChecker<P> {
         state
     }
 
-    fn start(&self, service: &Service, plan: &CheckPlan) -> Option<AbortOnDropHandle<()>> {
+    fn spawn_check(&self, service: &Service, plan: &CheckPlan) -> Option<AbortOnDropHandle<()>> {
         if plan.crash().is_some() || plan.is_deferred {
             return None;
         }
@@ -200,7 +201,7 @@ impl<P: Probe> HealthChecker<P> {
             id: service.id.clone(),
             generation: self.generation,
             probe: self.probe.clone(),
-            ports: NamedPorts::of(service),
+            ports: NamedPorts::from_service(service),
             reports_tx: self.reports_tx.clone(),
         };
         let run = task.run(plan.check.clone(), plan.trial.clone(), plan.policy);
@@ -211,7 +212,7 @@ impl<P: Probe> HealthChecker<P> {
 impl MonitoredInstance {
     /// Applies changes to an instance that do not affect its check. Returns an update if the
     /// catalog needs one.
-    fn follow(&mut self, instance: Instance) -> Option<LocalUpdate> {
+    fn apply_metadata(&mut self, instance: Instance) -> Option<LocalUpdate> {
         let container_names = instance.container_names();
         let differs =
             self.is_leaving != instance.is_leaving || self.container_names != container_names;
@@ -225,8 +226,8 @@ impl MonitoredInstance {
     }
 
     /// Aborts the instance's tasks, and returns the state to carry over to the `next` plan.
-    fn end(self, next: &CheckPlan) -> Kept {
-        Kept {
+    fn into_carried_state(self, next: &CheckPlan) -> CarriedState {
+        CarriedState {
             last: self.last,
             findings: match self.plan.check == next.check {
                 true => self.findings,
@@ -235,7 +236,7 @@ impl MonitoredInstance {
             reporter: self.reporter,
             starting_until: self.starting_until,
             fault: self.fault,
-            refusing: self.refusing,
+            refusing: self.refusing_ports,
         }
     }
 }

@@ -1,11 +1,11 @@
 //! Reports the problems of an instance's check: configuration errors and failures.
 
 use catalog::Status;
-use discovery::Remark;
-use problem::{Problem, shell_word};
+use discovery::Diagnostic;
+use problem::{Problem, shell_quote};
 
 use super::MonitoredInstance;
-use crate::{check::Check, flap_damping::RULE};
+use crate::{check::Check, flap_damping::DAMPING_RULE};
 
 impl MonitoredInstance {
     /// Registers the instance's problems. None are registered for an unlabelled container, or if
@@ -27,14 +27,16 @@ impl MonitoredInstance {
         {
             return;
         }
-        let failure = self.failure().or_else(|| self.refusal());
+        let failure = self
+            .failure_problem()
+            .or_else(|| self.connection_refused_problem());
         let (starting, lasting) = match self.is_starting() {
             true => (failure, None),
             false => (None, failure),
         };
         self.start_reporter.set_unlogged(starting);
         self.reporter
-            .set(self.mistakes().into_iter().chain(lasting));
+            .set(self.config_problem().into_iter().chain(lasting));
     }
 
     /// Whether the instance is in its start period, in which failures are expected. Docker has its
@@ -44,30 +46,30 @@ impl MonitoredInstance {
     }
 
     /// The problem of a container that refuses its clients although its check, such as a HEALTHCHECK, does not fail.
-    fn refusal(&self) -> Option<Problem> {
+    fn connection_refused_problem(&self) -> Option<Problem> {
         let fault = self.fault.as_ref().filter(|fault| fault.is_certain)?;
         let problem = self.warning(" cannot be reached").because(&fault.cause);
         Some(problem.fix(&fault.remedy))
     }
 
     /// The notices that are warnings.
-    pub(super) fn notices(&self) -> impl Iterator<Item = &Remark> {
+    pub(super) fn notices(&self) -> impl Iterator<Item = &Diagnostic> {
         self.plan.notices.iter().chain(&self.findings.notice)
     }
 
-    fn mistakes(&self) -> Option<Problem> {
+    fn config_problem(&self) -> Option<Problem> {
         let texts: Vec<&str> = self.notices().map(|notice| &*notice.text).collect();
         if texts.is_empty() {
             return None;
         }
         let mut problem = self.warning(" has an invalid health check");
-        problem.what = format!("{}: {}", self.title(), texts.join("; "));
+        problem.what = format!("{}: {}", self.display_name(), texts.join("; "));
         // An unusable check may be caused by a wrong port label, so include the source's fix then
         // too.
         let is_unusable = matches!(self.plan.check, Check::Unusable { .. });
         let has_edits = self.notices().any(|notice| !notice.edits.is_empty());
         Some(if has_edits || is_unusable {
-            self.corrected(problem)
+            self.with_source_fix(problem)
         } else {
             problem
         })
@@ -75,7 +77,7 @@ impl MonitoredInstance {
 
     /// Describes an unhealthy instance as a problem. Its `what` is the same whether the instance is
     /// failing or damped, so that flapping counts as one problem.
-    fn failure(&self) -> Option<Problem> {
+    fn failure_problem(&self) -> Option<Problem> {
         let last = self
             .last
             .as_ref()
@@ -87,13 +89,13 @@ impl MonitoredInstance {
         let (plan, problem) = (&self.plan, self.warning(state));
         if self.state.damped_until().is_some() {
             let cause = format!(
-                "the instance works again, but is held back because it keeps failing: {RULE}"
+                "the instance works again, but is held back because it keeps failing: {DAMPING_RULE}"
             );
             return Some(
                 problem
                     .because(cause)
                     .fix("check its log for the cause of the intermittent failures")
-                    .run(&self.guidance.inspection),
+                    .run(&self.guidance.inspect_command),
             );
         }
         let output = if last.output.is_empty() {
@@ -119,26 +121,26 @@ impl MonitoredInstance {
                         "{}; its log may show the address that it listens on",
                         fault.remedy
                     ))
-                    .run(&self.guidance.inspection),
+                    .run(&self.guidance.inspect_command),
             });
         }
-        if let Some(default) = plan.default.as_ref().filter(|_| has_answered) {
+        if let Some(default) = plan.default_notice.as_ref().filter(|_| has_answered) {
             let problem = problem.because(format!("{cause}; it has no health check of its own"));
             return Some(match default.edits.is_empty() {
                 true => problem.fix("set the label HealthCheck, or Check in the static file"),
-                false => self.corrected(problem),
+                false => self.with_source_fix(problem),
             });
         }
-        let id = shell_word(&self.service.id);
+        let id = shell_quote(&self.service.id);
         Some(match &plan.check {
             // An unusable check is already reported through its notice.
             Check::Unusable { .. } => return None,
-            _ if is_explained => self.corrected(problem),
-            Check::HttpGet { .. } if has_answered || self.guidance.inspection.is_empty() => {
-                problem.run(format!("curl -i {}", shell_word(&plan.check.to_string())))
+            _ if is_explained => self.with_source_fix(problem),
+            Check::HttpGet { .. } if has_answered || self.guidance.inspect_command.is_empty() => {
+                problem.run(format!("curl -i {}", shell_quote(&plan.check.to_string())))
             }
-            Check::Tcp { address, .. } if self.guidance.inspection.is_empty() => problem.run(
-                format!("nc -vz {} {}", shell_word(&address.host), address.port),
+            Check::Tcp { address, .. } if self.guidance.inspect_command.is_empty() => problem.run(
+                format!("nc -vz {} {}", shell_quote(&address.host), address.port),
             ),
             Check::External { .. } => problem
                 .fix("run the command as the agent's user")
@@ -148,11 +150,11 @@ impl MonitoredInstance {
             )),
             _ => problem
                 .fix("read the log of the service")
-                .run(&self.guidance.inspection),
+                .run(&self.guidance.inspect_command),
         })
     }
 
-    fn title(&self) -> String {
+    fn display_name(&self) -> String {
         let (name, id) = (&self.service.name, &self.service.id);
         format!("instance {id} of service {name:?}")
     }
@@ -160,13 +162,13 @@ impl MonitoredInstance {
     /// Creates the base warning for this instance. The constant `fault` is public; everything added
     /// later is visible only to operators.
     fn warning(&self, fault: &'static str) -> Problem {
-        let what = self.title() + fault;
+        let what = self.display_name() + fault;
         let problem = Problem::warning("check", &what).about(&self.service.id);
         problem.confidential(&what)
     }
 
     /// Adds the remedy and fix command that the discovery source suggests.
-    fn corrected(&self, problem: Problem) -> Problem {
+    fn with_source_fix(&self, problem: Problem) -> Problem {
         problem
             .fix(&self.guidance.remedy)
             .run(&self.guidance.command)

@@ -10,17 +10,17 @@ use tokio::{
 };
 
 use crate::{
-    check::{Check, Trial},
+    check::{Check, HttpTrial},
     named_ports::NamedPorts,
     policy::CheckPolicy,
     probe::{Probe, ProbeFailure, ProbeSuccess},
     schedule::Schedule,
-    trial::Verdict,
+    trial::TrialVerdict,
 };
 
 /// Initial and maximum backoff between tests of named ports that are not open yet.
-const PORT_PAUSE_FIRST: Duration = Duration::from_millis(100);
-const PORT_PAUSE_MAX: Duration = Duration::from_secs(3);
+const PORT_BACKOFF_MIN: Duration = Duration::from_millis(100);
+const PORT_BACKOFF_MAX: Duration = Duration::from_secs(3);
 
 /// Message of a task.
 pub(super) enum TaskReport {
@@ -55,11 +55,11 @@ impl<P: Probe> CheckTask<P> {
     pub(super) async fn run(
         mut self,
         mut check: Check,
-        mut trial: Option<Trial>,
+        mut trial: Option<HttpTrial>,
         policy: CheckPolicy,
     ) {
         let mut schedule = Schedule::new(policy.interval, &self.id);
-        let mut pauses = Backoff::new(PORT_PAUSE_FIRST, PORT_PAUSE_MAX);
+        let mut pauses = Backoff::new(PORT_BACKOFF_MIN, PORT_BACKOFF_MAX);
         // The source sends the instance again when the engine's check has a result.
         let has_result = !matches!(&check, Check::Docker { health } if health.healthy.is_none());
         let mut check_at = has_result.then(Instant::now);
@@ -69,7 +69,7 @@ impl<P: Probe> CheckTask<P> {
             if check_at.is_some_and(|at| at <= started) {
                 // Boxed, so that the tasks of a thousand instances do not hold this memory between two checks.
                 let checked = Box::pin(self.check(&mut check, &mut trial, policy.timeout)).await;
-                let due = schedule.due(started, Instant::now(), checked.result.is_ok());
+                let due = schedule.next_check_at(started, Instant::now(), checked.result.is_ok());
                 check_at = (!check.is_constant()).then_some(due);
                 outcome = Some(TaskReport::Checked(Box::new(checked)));
             }
@@ -86,7 +86,7 @@ impl<P: Probe> CheckTask<P> {
                     return;
                 }
             }
-            let test_at = (!self.ports.are_open()).then(|| Instant::now() + pauses.next_pause());
+            let test_at = (!self.ports.are_open()).then(|| Instant::now() + pauses.next_delay());
             let Some(next) = check_at.into_iter().chain(test_at).min() else {
                 return;
             };
@@ -97,16 +97,16 @@ impl<P: Probe> CheckTask<P> {
     async fn check(
         &mut self,
         check: &mut Check,
-        trial: &mut Option<Trial>,
+        trial: &mut Option<HttpTrial>,
         limit: Duration,
     ) -> CheckOutcome {
         let started = Instant::now();
         let (verdict, result) = match trial {
             Some(trial) => Box::pin(trial.run(&mut self.probe, check, limit)).await,
-            None => (Verdict::Undecided, self.probe.run(check, limit).await),
+            None => (TrialVerdict::Undecided, self.probe.run(check, limit).await),
         };
-        let has_fallen_back = verdict == Verdict::Fallback;
-        let decided = trial.take_if(|_| verdict != Verdict::Undecided);
+        let has_fallen_back = verdict == TrialVerdict::Fallback;
+        let decided = trial.take_if(|_| verdict != TrialVerdict::Undecided);
         if has_fallen_back && let Some(trial) = decided {
             *check = trial.fallback;
         }

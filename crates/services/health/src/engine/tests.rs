@@ -18,7 +18,7 @@ use tokio::{
 
 use super::*;
 use crate::status::Checks;
-use sys::programs::test_witness::{Witness, dead};
+use sys::subprocess::test_observer::{ProcessObserver, wait_for_exit};
 
 use discovery::{Crash, EngineHealth};
 use net::{
@@ -536,7 +536,7 @@ async fn flapping_instance_is_damped_and_released() {
     let check = engine.status_json();
     assert_eq!(check["status"], "Unhealthy");
     assert_eq!(check["last"]["healthy"], true);
-    assert_eq!(check["damped"]["rule"], RULE);
+    assert_eq!(check["damped"]["rule"], DAMPING_RULE);
     assert!(check["damped"]["until"].is_string());
     call.pass();
     let released = loop {
@@ -761,26 +761,26 @@ async fn tcp_check_follows_the_listener() {
 #[tokio::test]
 async fn command_is_killed_when_its_instance_is_removed() {
     let mut engine = real(INTERVAL);
-    let witness = Witness::new();
+    let witness = ProcessObserver::new();
     let external = instance("a", "External", &witness.command_line());
     engine.discover(&external).await;
-    let (_, fifo, _witness) = witness.born().await;
+    let (_, fifo, _witness) = witness.wait_for_start().await;
     engine
         .send(SourceEvent::Delete { id: "a".to_owned() })
         .await;
     assert_eq!(engine.update().await, "a gone");
-    dead(fifo).await;
+    wait_for_exit(fifo).await;
 }
 
 #[tokio::test]
 async fn command_is_killed_at_shutdown() {
     let engine = real(INTERVAL);
-    let witness = Witness::new();
+    let witness = ProcessObserver::new();
     let external = instance("a", "External", &witness.command_line());
     engine.apply(&external).await;
-    let (_, fifo, _witness) = witness.born().await;
+    let (_, fifo, _witness) = witness.wait_for_start().await;
     engine.shutdown.cancel();
     let ended = timeout(Duration::from_secs(30), engine.checker).await;
     ended.unwrap().unwrap();
-    dead(fifo).await;
+    wait_for_exit(fifo).await;
 }

@@ -16,7 +16,7 @@ use net::test_tls;
 use net::{connector::Address, resolver::Resolver};
 
 /// A timeout far above what any response takes; only a failing test reaches it.
-const AMPLE: Duration = Duration::from_secs(30);
+const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Response of a server: status, headers, data frames, trailers.
 #[derive(Clone, Default)]
@@ -99,7 +99,7 @@ async fn listen() -> (TcpListener, GrpcTarget) {
 
 async fn outcome(target: &GrpcTarget) -> Result<(), String> {
     let dialer = Dialer::new(Resolver::default());
-    check_serving(&dialer, target, Deadline::after(AMPLE))
+    check_serving(&dialer, target, Deadline::after(LONG_TIMEOUT))
         .await
         .map_err(|error| error.to_string())
 }
@@ -242,7 +242,7 @@ async fn silent_server_times_out() {
     // The client's preface: from here on, only the response is missing.
     stream.read_exact(&mut [0; 24]).await.unwrap();
     tokio::time::pause();
-    tokio::time::advance(AMPLE).await;
+    tokio::time::advance(LONG_TIMEOUT).await;
     let error = check.await.unwrap().unwrap_err();
     assert!(error.contains("no answer within 30s"), "{error}");
 }
@@ -263,15 +263,20 @@ async fn tls_server_is_verified() {
         }
     };
     let outcome = async |dialer: Dialer, target: GrpcTarget| {
-        check_serving(&dialer, &target, Deadline::after(AMPLE))
+        check_serving(&dialer, &target, Deadline::after(LONG_TIMEOUT))
             .await
             .map_err(|error| error.to_string())
     };
-    assert_eq!(outcome(test_tls::trusting(), serve().await).await, Ok(()));
+    assert_eq!(
+        outcome(test_tls::trusting_dialer(), serve().await).await,
+        Ok(())
+    );
     // The certificate does not carry this name.
     let mut target = serve().await;
     target.address.host = "localhost".to_owned();
-    let error = outcome(test_tls::trusting(), target).await.unwrap_err();
+    let error = outcome(test_tls::trusting_dialer(), target)
+        .await
+        .unwrap_err();
     assert!(
         error.starts_with("TLS with \"localhost\" failed"),
         "{error}"

@@ -4,12 +4,12 @@
 //!    service holds them too.
 //! 2. A port whose holder has gone is reserved for that service for a minute, unless the holder was
 //!    draining. The minute runs on the waiting host's monotonic clock. A mode is not reserved,
-//!    since a deploy may change it. A reservation does not block the same [`Program`] under a new
+//!    since a deploy may change it. A reservation does not block the same [`Workload`] under a new
 //!    name.
 //! 3. A waiting claim takes a free port only while its check passes.
 //! 4. A claim that has never passed a check yields to any conflicting claim once its check has
 //!    failed.
-//! 5. If two conflicting claims both hold, the weaker one by [`Rank`] starts to wait.
+//! 5. If two conflicting claims both hold, the weaker one by [`ClaimRank`] starts to wait.
 //! 6. A holder that has served may lose its ports but remain, as a container without an address
 //!    does in a restart loop. Waiting claims keep waiting while it has no port at all, and for a
 //!    minute after it lost this one.
@@ -28,16 +28,16 @@ use std::{
 };
 
 use catalog::{
-    Access, Change, ClaimState, LocalHost, Now, Port, PortClaim, Service, Status, Timestamp,
+    Change, ClaimState, LocalHost, Now, Port, PortAccess, PortClaim, Service, Status, Timestamp,
 };
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Rank,
+    ClaimRank,
     reservations::{RESERVED_FOR, Reservation, Reservations},
-    same_program::Program,
     strongest,
-    waiting_claims::{Wait, Waits},
+    waiting_claims::{ClaimWait, WaitingClaims},
+    workload_identity::Workload,
 };
 use crate::instance_address::{is_host_only, is_loopback, target};
 
@@ -66,7 +66,7 @@ impl LocalClaimState {
         }
     }
 
-    fn of(claim_state: ClaimState) -> Self {
+    fn from_claim_state(claim_state: ClaimState) -> Self {
         match claim_state {
             ClaimState::Holding => Self::Holding,
             ClaimState::Acting => Self::Acting,
@@ -77,24 +77,24 @@ impl LocalClaimState {
 
 /// An instance of this host that makes a claim.
 #[derive(Debug)]
-pub struct Contender<'a> {
+pub struct LocalClaimant<'a> {
     /// The instance.
     pub service: &'a Service,
     /// The workload behind the instance, used to recognise it after a rename.
-    pub program: Program<'a>,
+    pub program: Workload<'a>,
     /// The creation time that the instance's record will have.
     pub created: Timestamp,
     /// The instance's live record in the catalog, which a previous agent may have written.
     pub announced: Option<&'a Service>,
     /// Result of this agent's health check of the instance.
-    pub check: CheckResult,
+    pub check: ClaimCheckResult,
     /// Whether the instance already existed when this agent started.
     pub is_found_at_start: bool,
 }
 
-/// Result of the check of a [`Contender`], the best first.
+/// Result of the check of a [`LocalClaimant`], the best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum CheckResult {
+pub enum ClaimCheckResult {
     /// The instance can serve.
     Passed,
     /// There is no result yet.
@@ -108,10 +108,10 @@ pub enum CheckResult {
 pub struct LocalClaims {
     hostname: String,
     host: LocalHost,
-    entries: BTreeMap<PortClaim, Entry>,
+    entries: BTreeMap<PortClaim, ClaimEntry>,
     /// The entries that this agent has decided to be [`LocalClaimState::Untried`].
     untried: BTreeSet<PortClaim>,
-    waits: Waits,
+    waits: WaitingClaims,
     reservations: Reservations,
     /// Claims whose local state has changed since [`LocalClaims::take_changed`].
     changed: BTreeSet<PortClaim>,
@@ -119,7 +119,7 @@ pub struct LocalClaims {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Entry {
+struct ClaimEntry {
     state: LocalClaimState,
     /// Whether this agent decided the state, rather than a previous one.
     is_decided: bool,
@@ -129,8 +129,8 @@ struct Entry {
 
 /// A summary of the live records that are relevant to a claim.
 #[derive(Debug, Default)]
-struct Survey<'a> {
-    has_rival: bool,
+struct ClaimScan<'a> {
+    has_conflict: bool,
     /// The strongest conflicting claim that is not waiting.
     holder: Option<(ClaimState, &'a Service)>,
     /// The strongest record with the same claim that is not waiting.
@@ -141,13 +141,13 @@ struct Survey<'a> {
 
 /// The reservations that concern a claim.
 #[derive(Debug)]
-struct Reserved {
+struct ClaimReservations {
     /// The state in which the claim's own service left the port, while that is still reserved.
     own: Option<ClaimState>,
     /// Claims that the same workload made under other names. Their reservations do not block it.
     former_claims: Vec<PortClaim>,
     /// The longest-lasting reservation for another workload.
-    rival: Option<Reservation>,
+    conflicting: Option<Reservation>,
 }
 
 impl LocalClaims {
@@ -156,7 +156,7 @@ impl LocalClaims {
         hostname: &str,
         stored: impl IntoIterator<Item = (PortClaim, LocalClaimState)>,
     ) -> Self {
-        let entry = |state| Entry {
+        let entry = |state| ClaimEntry {
             state,
             is_decided: false,
             is_unused: false,
@@ -199,23 +199,23 @@ impl LocalClaims {
 
     /// Whether a claim without a live conflict still depends on other instances: it is waiting, or
     /// its port is reserved for another service.
-    pub fn is_in_doubt(&self, claim: &PortClaim, now: Instant) -> bool {
+    pub fn is_contested(&self, claim: &PortClaim, now: Instant) -> bool {
         self.local_state(claim) == Some(LocalClaimState::Waiting)
-            || self.reservations.of_rivals(claim, now).next().is_some()
+            || self.reservations.conflicting(claim, now).next().is_some()
     }
 
     /// Whether a record has a claim that conflicts with `claim` and counts on this host.
-    pub fn is_rival(&self, record: &Service, claim: &PortClaim) -> bool {
+    pub fn conflicts_with(&self, record: &Service, claim: &PortClaim) -> bool {
         let mut claims = self.valid_claims(record);
-        claims.any(|(other, _)| other.is_rival_of(claim))
+        claims.any(|(other, _)| other.conflicts_with(claim))
     }
 
     /// Records the workload behind an instance that is going away. Call this before the affected
     /// claims are decided again.
-    pub fn note_end(&mut self, record: &Service, program: Program<'_>, now: Instant) {
+    pub fn note_end(&mut self, record: &Service, program: Workload<'_>, now: Instant) {
         for (claim, _) in Self::claims_of(record) {
             for identity in program.identities(record, &claim) {
-                self.reservations.note_end(&claim, identity, now);
+                self.reservations.note_release(&claim, identity, now);
             }
         }
     }
@@ -231,7 +231,7 @@ impl LocalClaims {
         now: Now,
     ) -> Vec<PortClaim> {
         let record = &*change.service;
-        let mut due = self.waits.behind(record);
+        let mut due = self.waits.waiting_for(record);
         for claim in &due {
             self.waits.change(claim, |wait| {
                 wait.follow_holder(claim, change, now.monotonic);
@@ -250,7 +250,7 @@ impl LocalClaims {
                 // A conflicting claim that is waiting only matters to claims that have never been
                 // healthy. Otherwise, with many conflicting claims, each would trigger a new
                 // decision for all the others.
-                let is_rival = |own: &&PortClaim| own.is_rival_of(&claim);
+                let is_rival = |own: &&PortClaim| own.conflicts_with(&claim);
                 match claim_state {
                     ClaimState::Waiting => {
                         due.extend(self.untried.iter().filter(is_rival).cloned());
@@ -272,7 +272,10 @@ impl LocalClaims {
 
     /// Returns the claims whose wait has ended by now. They have to be decided again.
     pub fn take_due(&mut self, now: Instant) -> Vec<PortClaim> {
-        let ended = self.waits.ends().take_while(|(until, _)| *until <= now);
+        let ended = self
+            .waits
+            .deadlines()
+            .take_while(|(until, _)| *until <= now);
         let due = Vec::from_iter(ended.map(|(_, claim)| claim.clone()));
         for claim in &due {
             self.waits.change(claim, |wait| wait.until = None);
@@ -282,7 +285,7 @@ impl LocalClaims {
 
     /// Time of the next result of [`LocalClaims::take_due`].
     pub fn next_deadline(&self) -> Option<Instant> {
-        self.waits.ends().next().map(|(until, _)| *until)
+        self.waits.deadlines().next().map(|(until, _)| *until)
     }
 
     /// Decides a claim of these instances of this host, given all live records that concern it. Returns whether its state
@@ -294,7 +297,7 @@ impl LocalClaims {
     pub fn decide(
         &mut self,
         claim: &PortClaim,
-        contenders: &[Contender<'_>],
+        contenders: &[LocalClaimant<'_>],
         records: &[&Service],
         may_be_junior: impl Fn(&Service) -> bool,
         now: Instant,
@@ -308,8 +311,8 @@ impl LocalClaims {
             true => self.resume(claim, contenders, now),
             false => self.local_state(claim).unwrap_or(LocalClaimState::Untried),
         };
-        let survey = self.survey(claim, contenders, records);
-        let reserved = self.reserved(claim, contenders, now);
+        let survey = self.scan_records(claim, contenders, records);
+        let reserved = self.reservations_for(claim, contenders, now);
         let wait = self.waits.remove(claim).unwrap_or_default();
 
         // First determine the state that the claim wants, then whether a conflicting claim blocks
@@ -319,7 +322,7 @@ impl LocalClaims {
         // If the service holds the port, or did a moment ago, the claim is not new and rule 1 does
         // not apply.
         let is_established = survey.sibling.is_some() || reserved.own.is_some();
-        let is_unknown = |own: &Contender<'_>| own.is_found_at_start && own.announced.is_none();
+        let is_unknown = |own: &LocalClaimant<'_>| own.is_found_at_start && own.announced.is_none();
         let has_unknown_past = is_first && contenders.iter().any(is_unknown);
         let may_contend = |holder| is_established || has_unknown_past && may_be_junior(holder);
         let is_blocked = match survey.holder {
@@ -327,7 +330,7 @@ impl LocalClaims {
             // again would take the port.
             Some((_, holder)) => !may_contend(holder) || survey.outranks(wanted, contenders),
             // Rule 2.
-            None => !is_established && reserved.rival.is_some(),
+            None => !is_established && reserved.conflicting.is_some(),
         };
         let decided = match is_blocked {
             true => LocalClaimState::Waiting,
@@ -344,7 +347,7 @@ impl LocalClaims {
                     self.reservations.remove(claim);
                 }
                 self.waits
-                    .insert(claim, wait.behind(holder, reserved.rival));
+                    .insert(claim, wait.waiting_for(holder, reserved.conflicting));
             }
             LocalClaimState::Untried | LocalClaimState::Acting => {}
         }
@@ -381,7 +384,7 @@ impl LocalClaims {
     fn resume(
         &mut self,
         claim: &PortClaim,
-        contenders: &[Contender<'_>],
+        contenders: &[LocalClaimant<'_>],
         now: Instant,
     ) -> LocalClaimState {
         let records = contenders.iter().filter_map(|own| own.announced);
@@ -405,32 +408,32 @@ impl LocalClaims {
                 LocalClaimState::Waiting
             }
             (_, Some(stored)) if stored != LocalClaimState::Waiting => stored,
-            (Some((claim_state, false)), _) => LocalClaimState::of(claim_state),
+            (Some((claim_state, false)), _) => LocalClaimState::from_claim_state(claim_state),
             _ => LocalClaimState::Untried,
         };
         if state == LocalClaimState::Waiting {
             // The holder may have gone just now, or its agent may be starting, too.
-            let wait = Wait {
+            let wait = ClaimWait {
                 until: Some(now + RESERVED_FOR),
                 is_holder_lost: true,
-                ..Wait::default()
+                ..ClaimWait::default()
             };
             self.waits.insert(claim, wait);
         }
         state
     }
 
-    fn survey<'a>(
+    fn scan_records<'a>(
         &self,
         claim: &PortClaim,
-        contenders: &[Contender<'_>],
+        contenders: &[LocalClaimant<'_>],
         records: &[&'a Service],
-    ) -> Survey<'a> {
+    ) -> ClaimScan<'a> {
         let own = contenders
             .iter()
             .map(|own| (&own.service.hostname, &own.service.id));
         let own: BTreeSet<_> = own.collect();
-        let mut survey = Survey::default();
+        let mut survey = ClaimScan::default();
         for &record in records {
             // The record of a contender may still have its previous name or mode.
             let is_own = own.contains(&(&record.hostname, &record.id));
@@ -441,8 +444,8 @@ impl LocalClaims {
                     if holding.is_some() && !is_own && has_served(record) {
                         survey.proven = survey.proven.into_iter().chain([claim_state]).min();
                     }
-                } else if !is_own && other.is_rival_of(claim) {
-                    survey.has_rival = true;
+                } else if !is_own && other.conflicts_with(claim) {
+                    survey.has_conflict = true;
                     survey.holder = strongest(survey.holder.into_iter().chain(holding));
                 }
             }
@@ -450,16 +453,21 @@ impl LocalClaims {
         survey
     }
 
-    fn reserved(&self, claim: &PortClaim, contenders: &[Contender<'_>], now: Instant) -> Reserved {
-        let rivals = self.reservations.of_rivals(claim, now);
+    fn reservations_for(
+        &self,
+        claim: &PortClaim,
+        contenders: &[LocalClaimant<'_>],
+        now: Instant,
+    ) -> ClaimReservations {
+        let rivals = self.reservations.conflicting(claim, now);
         let (of_former_names, of_others): (Vec<_>, Vec<_>) =
             rivals.partition(|(rival, _)| self.is_former_claim(rival, contenders, now));
         let former_claims = of_former_names.into_iter().map(|(claim, _)| claim.clone());
         let of_others = of_others.into_iter().map(|(_, reservation)| *reservation);
-        Reserved {
+        ClaimReservations {
             own: self.reservations.state_of(claim, now),
             former_claims: former_claims.collect(),
-            rival: of_others.max_by_key(|reservation| reservation.until),
+            conflicting: of_others.max_by_key(|reservation| reservation.until),
         }
     }
 
@@ -477,7 +485,7 @@ impl LocalClaims {
         let target = port
             .protocol()
             .and_then(|protocol| target(record, port, protocol).ok());
-        port.access == Access::Local
+        port.access == PortAccess::Local
             || target
                 .is_some_and(|target| is_host_only(port, target, &self.host, is_loopback_shared))
     }
@@ -486,12 +494,12 @@ impl LocalClaims {
     fn is_former_claim(
         &self,
         claim: &PortClaim,
-        contenders: &[Contender<'_>],
+        contenders: &[LocalClaimant<'_>],
         now: Instant,
     ) -> bool {
         let contenders = contenders.iter();
         let mut identities = contenders.flat_map(|own| own.program.identities(own.service, claim));
-        identities.any(|identity| self.reservations.has_ended(claim, identity, now))
+        identities.any(|identity| self.reservations.was_released(claim, identity, now))
     }
 
     fn set(&mut self, claim: &PortClaim, state: LocalClaimState) {
@@ -503,7 +511,7 @@ impl LocalClaims {
             return;
         }
         self.changed.insert(claim.clone());
-        let new = Entry {
+        let new = ClaimEntry {
             state,
             is_decided: false,
             is_unused: false,
@@ -515,10 +523,10 @@ impl LocalClaims {
 /// Returns the state that a claim gets unless a holder or a reservation blocks it.
 fn wanted_state(
     current: LocalClaimState,
-    check: CheckResult,
-    survey: &Survey<'_>,
-    reserved: &Reserved,
-    wait: &Wait,
+    check: ClaimCheckResult,
+    survey: &ClaimScan<'_>,
+    reserved: &ClaimReservations,
+    wait: &ClaimWait,
     now: Instant,
 ) -> LocalClaimState {
     use LocalClaimState::{Acting, Holding, Untried, Waiting};
@@ -528,25 +536,25 @@ fn wanted_state(
         // A failed check never takes a port away: its clients would reach another service.
         (Holding | Acting, ..) => current,
         // The port belongs to the service, so a further or replacing instance needs no check of its own.
-        (_, Some(inherited), _) => LocalClaimState::of(inherited),
-        (Untried, None, CheckResult::Passed) => Holding,
+        (_, Some(inherited), _) => LocalClaimState::from_claim_state(inherited),
+        (Untried, None, ClaimCheckResult::Passed) => Holding,
         // Rule 4: a container that has never worked must not keep the port from one that may.
-        (Untried, None, CheckResult::Failed) if survey.has_rival => Waiting,
+        (Untried, None, ClaimCheckResult::Failed) if survey.has_conflict => Waiting,
         // Rule 3. Without the check, two broken claims would pass the port back and forth by rule 4.
-        (Waiting, None, CheckResult::Passed) if is_free => wait.next_state(),
+        (Waiting, None, ClaimCheckResult::Passed) if is_free => wait.next_state(),
         (Untried | Waiting, None, _) => current,
     }
 }
 
-impl Survey<'_> {
+impl ClaimScan<'_> {
     /// Whether the holder outranks all instances with this claim, given that this host's instances
     /// have `state`.
-    fn outranks(&self, state: LocalClaimState, contenders: &[Contender<'_>]) -> bool {
-        let own = contenders.iter().map(|own| Rank {
+    fn outranks(&self, state: LocalClaimState, contenders: &[LocalClaimant<'_>]) -> bool {
+        let own = contenders.iter().map(|own| ClaimRank {
             created: own.created,
-            ..Rank::of(state.claim_state(), own.service)
+            ..ClaimRank::new(state.claim_state(), own.service)
         });
-        let rank = |(claim_state, record)| Rank::of(claim_state, record);
+        let rank = |(claim_state, record)| ClaimRank::new(claim_state, record);
         let mut own = own.chain(self.sibling.map(rank));
         self.holder
             .is_some_and(|holder| own.all(|own| rank(holder) < own))
@@ -555,13 +563,13 @@ impl Survey<'_> {
 
 /// Returns the claim of a port, if it can receive traffic.
 fn claim_of<'a>(record: &Service, port: &'a Port) -> Option<(PortClaim, &'a Port)> {
-    let claim = PortClaim::of(record, port)?;
+    let claim = PortClaim::from_port(record, port)?;
     target(record, port, claim.protocol).ok()?;
     Some((claim, port))
 }
 
-impl Wait {
-    fn is_behind(&self, record: &Service) -> bool {
+impl ClaimWait {
+    fn is_waiting_for(&self, record: &Service) -> bool {
         let holder = self.holder.as_ref();
         holder.is_some_and(|(host, id)| *host == record.hostname && *id == record.id)
     }
@@ -575,7 +583,7 @@ impl Wait {
     fn follow_holder(&mut self, claim: &PortClaim, change: &Change, now: Instant) {
         let record = &*change.service;
         let claims = Vec::from_iter(LocalClaims::claims_of(record).map(|(claim, _)| claim));
-        let has_port = claims.iter().any(|other| other.has_port_of(claim));
+        let has_port = claims.iter().any(|other| other.has_same_port(claim));
         let is_other_service = record.name != claim.service;
         let has_lapsed = self.has_holder_served && is_other_service && !has_port;
         self.is_holder_portless = has_lapsed && claims.is_empty() && !record.is_tombstone();
@@ -594,12 +602,12 @@ impl Wait {
 
     /// Returns the updated wait: for `holder` if there is one, else for `reservation`, else
     /// unchanged.
-    fn behind(self, holder: Option<&Service>, reservation: Option<Reservation>) -> Self {
+    fn waiting_for(self, holder: Option<&Service>, reservation: Option<Reservation>) -> Self {
         match (holder, reservation) {
             (Some(holder), _) => Self {
                 holder: Some((holder.hostname.clone(), holder.id.clone())),
                 has_holder_served: has_served(holder)
-                    || self.has_holder_served && self.is_behind(holder),
+                    || self.has_holder_served && self.is_waiting_for(holder),
                 ..Self::default()
             },
             (None, _) if self.is_holder_portless => self,
@@ -616,9 +624,9 @@ impl Wait {
     }
 }
 
-fn best_check(contenders: &[Contender<'_>]) -> CheckResult {
+fn best_check(contenders: &[LocalClaimant<'_>]) -> ClaimCheckResult {
     let results = contenders.iter().map(|own| own.check);
-    results.min().unwrap_or(CheckResult::Pending)
+    results.min().unwrap_or(ClaimCheckResult::Pending)
 }
 
 /// Whether the status of an instance shows that it serves or has served.

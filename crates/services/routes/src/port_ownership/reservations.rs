@@ -7,7 +7,7 @@ use std::{
 
 use catalog::{Change, ClaimState, Now, PortClaim, Status};
 
-use super::same_program::Identity;
+use super::workload_identity::WorkloadIdentity;
 
 /// Time for which a service without an instance keeps its ports: enough to replace a container or to restart an agent.
 pub const RESERVED_FOR: Duration = Duration::from_secs(60);
@@ -31,7 +31,7 @@ pub(super) struct Reservations {
     by_claim: BTreeMap<PortClaim, Reservation>,
     /// Workloads that recently gave up a claim, with the expiry of the reservation that this may
     /// have caused.
-    ended: BTreeMap<(PortClaim, Identity), Instant>,
+    ended: BTreeMap<(PortClaim, WorkloadIdentity), Instant>,
 }
 
 impl Reservations {
@@ -54,7 +54,7 @@ impl Reservations {
             Status::Draining => {
                 // Drop other services' reservations too. They predate this holder, and a starting
                 // agent creates them from old tombstones.
-                self.by_claim.retain(|other, _| !other.has_port_of(claim));
+                self.by_claim.retain(|other, _| !other.has_same_port(claim));
                 return false;
             }
             // This host may never have seen the instance, so only the record's timestamp tells when
@@ -79,13 +79,13 @@ impl Reservations {
     }
 
     /// Returns the reservations of the claim's port for other services.
-    pub(super) fn of_rivals(
+    pub(super) fn conflicting(
         &self,
         claim: &PortClaim,
         now: Instant,
     ) -> impl Iterator<Item = (&PortClaim, &Reservation)> {
         let of_port = self.by_claim.range(claim.first_of_port()..);
-        let of_port = of_port.take_while(|(other, _)| other.has_port_of(claim));
+        let of_port = of_port.take_while(|(other, _)| other.has_same_port(claim));
         let current = of_port.filter(move |(_, reservation)| reservation.until > now);
         current.filter(
             |(other, reservation)| match reservation.is_named_after_image {
@@ -112,7 +112,12 @@ impl Reservations {
     }
 
     /// Records that a workload on this host is giving up a claim.
-    pub(super) fn note_end(&mut self, claim: &PortClaim, identity: Identity, now: Instant) {
+    pub(super) fn note_release(
+        &mut self,
+        claim: &PortClaim,
+        identity: WorkloadIdentity,
+        now: Instant,
+    ) {
         if self.ended.len() < RESERVATIONS_MAX {
             self.ended
                 .insert((claim.clone(), identity), now + RESERVED_FOR);
@@ -120,7 +125,12 @@ impl Reservations {
     }
 
     /// Whether this workload recently gave up the claim.
-    pub(super) fn has_ended(&self, claim: &PortClaim, identity: Identity, now: Instant) -> bool {
+    pub(super) fn was_released(
+        &self,
+        claim: &PortClaim,
+        identity: WorkloadIdentity,
+        now: Instant,
+    ) -> bool {
         let until = self.ended.get(&(claim.clone(), identity));
         until.is_some_and(|until| *until > now)
     }

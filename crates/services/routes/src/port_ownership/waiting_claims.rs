@@ -12,7 +12,7 @@ use catalog::{PortClaim, Service};
 type InstanceKey = (String, String);
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Wait {
+pub(super) struct ClaimWait {
     /// The instance that holds the port.
     pub(super) holder: Option<InstanceKey>,
     /// When the other service's reservation expires.
@@ -26,19 +26,19 @@ pub(super) struct Wait {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Waits {
-    by_claim: BTreeMap<PortClaim, Wait>,
+pub(super) struct WaitingClaims {
+    by_claim: BTreeMap<PortClaim, ClaimWait>,
     /// The claims that wait for each holder. No set is empty.
     by_holder: BTreeMap<InstanceKey, BTreeSet<PortClaim>>,
     by_end: BTreeSet<(Instant, PortClaim)>,
 }
 
-impl Waits {
+impl WaitingClaims {
     pub(super) fn contains(&self, claim: &PortClaim) -> bool {
         self.by_claim.contains_key(claim)
     }
 
-    pub(super) fn insert(&mut self, claim: &PortClaim, wait: Wait) {
+    pub(super) fn insert(&mut self, claim: &PortClaim, wait: ClaimWait) {
         self.remove(claim);
         if let Some(holder) = wait.holder.clone() {
             self.by_holder
@@ -52,7 +52,7 @@ impl Waits {
         self.by_claim.insert(claim.clone(), wait);
     }
 
-    pub(super) fn remove(&mut self, claim: &PortClaim) -> Option<Wait> {
+    pub(super) fn remove(&mut self, claim: &PortClaim) -> Option<ClaimWait> {
         let wait = self.by_claim.remove(claim)?;
         if let Some(holder) = &wait.holder
             && let Some(behind) = self.by_holder.get_mut(holder)
@@ -68,7 +68,7 @@ impl Waits {
         Some(wait)
     }
 
-    pub(super) fn change(&mut self, claim: &PortClaim, change: impl FnOnce(&mut Wait)) {
+    pub(super) fn change(&mut self, claim: &PortClaim, change: impl FnOnce(&mut ClaimWait)) {
         if let Some(mut wait) = self.remove(claim) {
             change(&mut wait);
             self.insert(claim, wait);
@@ -76,7 +76,7 @@ impl Waits {
     }
 
     /// Returns the claims that wait for this instance.
-    pub(super) fn behind(&self, record: &Service) -> Vec<PortClaim> {
+    pub(super) fn waiting_for(&self, record: &Service) -> Vec<PortClaim> {
         let claims = self
             .by_holder
             .get(&(record.hostname.clone(), record.id.clone()));
@@ -84,7 +84,7 @@ impl Waits {
     }
 
     /// Returns the claims that wait for the end of a reservation, the earliest first.
-    pub(super) fn ends(&self) -> impl Iterator<Item = &(Instant, PortClaim)> {
+    pub(super) fn deadlines(&self) -> impl Iterator<Item = &(Instant, PortClaim)> {
         self.by_end.iter()
     }
 }

@@ -1,11 +1,11 @@
 //! Routes of services with `Sticky`, `SidecarBackup` or `OnUnhealthy`.
 
-use catalog::{LocalityPolicy, Sticky, Traits};
+use catalog::{LocalityPolicy, Sticky, Tags};
 
 use super::*;
 
 /// An instance on the host with its name.
-fn labelled(id: &str, created: i128, label: impl FnOnce(&mut Traits)) -> Service {
+fn labelled(id: &str, created: i128, label: impl FnOnce(&mut Tags)) -> Service {
     let mut service = in_mode("http", instance(id, id, "db", created, &[(9000, 80)]));
     label(&mut service.traits);
     service
@@ -21,7 +21,7 @@ fn ids(endpoints: &[Endpoint]) -> Vec<&str> {
 
 #[test]
 fn oldest_backup_serves_only_without_a_healthy_primary() {
-    let primary = || labelled("primary", 3, Traits::set_closing);
+    let primary = || labelled("primary", 3, Tags::set_closes_connections);
     let host = LocalHost {
         unreachable: ["primary".to_owned()].into(),
         ..LocalHost::default()
@@ -29,7 +29,11 @@ fn oldest_backup_serves_only_without_a_healthy_primary() {
     for (primary, serving, lasting) in [
         (primary(), &["primary"][..], &["primary"][..]),
         // This host has no tunnel to it.
-        (with_access(Access::Tunnel, primary()), &[], &["primary"]),
+        (
+            with_access(PortAccess::Tunnel, primary()),
+            &[],
+            &["primary"],
+        ),
         (
             with_status(Status::Unhealthy, primary()),
             &["old"],
@@ -44,15 +48,15 @@ fn oldest_backup_serves_only_without_a_healthy_primary() {
         let routes = routes_here(
             &[
                 primary,
-                labelled("old", 1, Traits::set_backup),
-                labelled("here", 2, Traits::set_backup),
+                labelled("old", 1, Tags::set_backup),
+                labelled("here", 2, Tags::set_backup),
             ],
             &host,
         );
         assert_eq!(ids(&routes.by_port[&9000].endpoints), serving);
         assert!(routes.by_port[&9000].reserve.is_empty());
         assert_eq!(
-            *routes.lasting,
+            *routes.retained_instances,
             lasting.iter().map(|id| instance_token(id, id)).collect()
         );
     }
@@ -103,7 +107,7 @@ fn hash_ignores_locality_and_leaves_haproxy_only_where_a_built_in_proxy_runs() {
 
 #[test]
 fn service_has_only_backups_while_no_primary_exists() {
-    let backup = labelled("backup", 1, Traits::set_backup);
+    let backup = labelled("backup", 1, Tags::set_backup);
     let primary = |status| with_status(status, labelled("primary", 2, |_| ()));
     let (mut router, mut state) = (Router::default(), state("here", []));
     for (record, expected) in [

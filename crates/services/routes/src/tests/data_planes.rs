@@ -17,7 +17,7 @@ fn only_ports_with_an_alive_instance_are_served() {
         &failed(in_mode("http", service("web", 81))),
     ]);
     assert_eq!(routes.by_port.len(), 2);
-    assert!(routes.served().map(|(port, _)| port).eq([80]));
+    assert!(routes.served_routes().map(|(port, _)| port).eq([80]));
 }
 
 #[test]
@@ -66,11 +66,11 @@ fn built_in_proxy_gets_udp_and_private_ports_also_while_they_are_vacant() {
         }),
         ..routes([
             &failed(service("public", 1)),
-            &failed(with_access(Access::Tunnel, service("private", 2))),
+            &failed(with_access(PortAccess::Tunnel, service("private", 2))),
             &failed(over_udp(service("dns", 3))),
         ])
     };
-    let fallback = routes.fallback();
+    let fallback = routes.for_builtin_proxy();
     assert!(
         fallback
             .vacant

@@ -1,10 +1,10 @@
 //! Tests of this host's claim states. In all of them, [`web`] runs on this host, and [`wiki`]
 //! claims the same port on another.
 
+mod conflicts;
 mod repeated_decisions;
 mod reservations;
 mod restarts;
-mod rivals;
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use catalog::{Change, PortClaim};
 
 use super::*;
 use crate::{
-    CheckResult::{Failed, Passed, Pending},
+    ClaimCheckResult::{Failed, Passed, Pending},
     LocalClaimState::{Acting, Holding, Untried, Waiting},
 };
 
@@ -56,10 +56,10 @@ fn claim(service: &Service) -> PortClaim {
     LocalClaims::claims_of(service).next().unwrap().0
 }
 
-fn contender(service: &Service, check: CheckResult) -> Contender<'_> {
-    Contender {
+fn contender(service: &Service, check: ClaimCheckResult) -> LocalClaimant<'_> {
+    LocalClaimant {
         service,
-        program: Program::Named(&[]),
+        program: Workload::Named(&[]),
         created: service.created,
         announced: None,
         check,
@@ -121,11 +121,11 @@ impl Agent {
     }
 
     /// Decides the claim of [`web`], given the live records.
-    fn decide(&mut self, check: CheckResult, records: &[&Service]) -> LocalClaimState {
+    fn decide(&mut self, check: ClaimCheckResult, records: &[&Service]) -> LocalClaimState {
         self.decide_for(contender(&web(), check), records)
     }
 
-    fn decide_for(&mut self, own: Contender<'_>, records: &[&Service]) -> LocalClaimState {
+    fn decide_for(&mut self, own: LocalClaimant<'_>, records: &[&Service]) -> LocalClaimState {
         let (claim, now) = (claim(own.service), self.now());
         self.local_claims
             .decide(&claim, &[own], records, |_| true, now);

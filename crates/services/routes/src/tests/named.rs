@@ -1,6 +1,6 @@
 //! Routes of the services of projects.
 
-use catalog::{HomeReason, Homes, LocalityPolicy, Occasion, Traits, TunnelHost, TunnelKey};
+use catalog::{DecisionContext, HomeReason, Homes, LocalityPolicy, Tags, TunnelHost, TunnelKey};
 use problem::Severity;
 
 use super::*;
@@ -9,7 +9,7 @@ const PORT: PortKey = (Protocol::Tcp, 5432);
 
 fn member(host: &str, name: &str) -> Service {
     let mut service = with_access(
-        Access::Tunnel,
+        PortAccess::Tunnel,
         instance(host, name, name, 1, &[(0, PORT.1)]),
     );
     service.traits.set_project("db");
@@ -136,7 +136,7 @@ fn second_database_gets_no_clients_unless_its_owner_insists() {
 }
 
 fn with_home(host: &str) -> LocalHost {
-    let occasion = Occasion {
+    let occasion = DecisionContext {
         by: "a",
         reason: HomeReason::Restore,
         now: seconds(0),
@@ -206,28 +206,28 @@ fn port_is_served_once_a_healthy_instance_has_opened_it() {
 
 #[test]
 fn fallback_gets_calls_while_no_instance_is_healthy() {
-    let marked = |host, status, mark: fn(&mut Traits)| {
+    let marked = |host, status, mark: fn(&mut Tags)| {
         let mut instance = with_status(status, member(host, "shop/db"));
         mark(&mut instance.traits);
         instance
     };
     let other = |status, mark| marked("there", status, mark);
-    let mut refusing = other(Status::Unknown, Traits::set_fallback);
+    let mut refusing = other(Status::Unknown, Tags::set_fallback);
     refusing.traits.set_refusing(&[PORT.1]);
     for (other, expected) in [
         (
-            other(Status::Unknown, Traits::set_fallback),
+            other(Status::Unknown, Tags::set_fallback),
             &["here", "there"][..],
         ),
-        (other(Status::Draining, Traits::set_fallback), &["here"]),
+        (other(Status::Draining, Tags::set_fallback), &["here"]),
         (refusing, &["here"]),
-        (other(Status::Unhealthy, Traits::clear_fallback), &["here"]),
-        (other(Status::Alive, Traits::clear_fallback), &["there"]),
-        (other(Status::Unhealthy, Traits::set_backup), &[]),
-        (other(Status::Unhealthy, Traits::set_closing), &[]),
+        (other(Status::Unhealthy, Tags::clear_fallback), &["here"]),
+        (other(Status::Alive, Tags::clear_fallback), &["there"]),
+        (other(Status::Unhealthy, Tags::set_backup), &[]),
+        (other(Status::Unhealthy, Tags::set_closes_connections), &[]),
     ] {
         let routes = routes_here(&[
-            marked("here", Status::Unhealthy, Traits::set_fallback),
+            marked("here", Status::Unhealthy, Tags::set_fallback),
             other.clone(),
         ]);
         assert_eq!(hosts(&routes, "shop/db"), expected, "{other:?}");

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use catalog::{Locality, LocalityPolicy, Upkeep};
+use catalog::{ExpiryPolicy, Locality, LocalityPolicy};
 
 use super::*;
 
 /// A cluster as `a1` sees it. The letter of a host is its zone. Zones `a` and `b` are in the north, `c` and `d` in the south.
 struct Cluster {
-    state: State,
+    state: CatalogState,
     router: Router,
     start: Instant,
 }
@@ -28,7 +28,7 @@ impl Cluster {
     }
 
     fn place(&mut self, host: &str, zone: &str, region: &str) {
-        self.state.member_up(host, Upkeep::Membership, now());
+        self.state.member_up(host, ExpiryPolicy::Membership, now());
         let locality = Locality {
             zone: zone.to_owned(),
             region: region.to_owned(),
@@ -235,7 +235,7 @@ fn change_that_leaves_the_near_part_as_it_is_starts_no_return() {
     cluster.run(["a1", "c1"].map(web));
     cluster.routes_at(0);
     cluster.run([web("d1")]);
-    assert!(cluster.routes_at(1).after_return.is_empty());
+    assert!(cluster.routes_at(1).after_ramp_up.is_empty());
     assert_eq!(cluster.deadline_at(1), None);
 }
 
@@ -245,7 +245,7 @@ fn proxy_that_reloads_for_each_change_gets_the_end_of_a_return_at_once() {
     let first = cluster.routes_at(0).with_final_weights();
     let last = cluster.routes_at(10);
     assert_eq!(first.by_port, last.by_port);
-    assert!(last.after_return.is_empty());
+    assert!(last.after_ramp_up.is_empty());
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Problems of the Compose projects of this host.
 
-use catalog::{Coverage, LocalProjects, Uncovered};
+use catalog::{LocalProjects, PlacementStatus, UnplacedContainer};
 use problem::{Problem, Severity};
 
 use super::*;
@@ -22,20 +22,20 @@ fn problems(local: &LocalProjects, services: &[Service]) -> Vec<Problem> {
 
 #[test]
 fn uncovered_container_is_a_failure_if_it_has_data() {
-    use Coverage::*;
+    use PlacementStatus::*;
     let (failure, warning) = (("data", Severity::Failed), ("compose", Severity::Warning));
     for (coverage, has_data, is_elsewhere, expected) in [
-        (LeftOut, true, false, Some(failure)),
-        (LeftOut, false, true, Some(failure)),
-        (LeftOut, false, false, Some(warning)),
-        (Chosen, true, false, Some(failure)),
-        (Chosen, false, false, Some(warning)),
+        (PlacedElsewhere, true, false, Some(failure)),
+        (PlacedElsewhere, false, true, Some(failure)),
+        (PlacedElsewhere, false, false, Some(warning)),
+        (PlacedHere, true, false, Some(failure)),
+        (PlacedHere, false, false, Some(warning)),
         (Unknown, true, false, Some(failure)),
         (Tool, true, false, Some(warning)),
-        (FormerChoice, true, true, Some(failure)),
-        (FormerChoice, true, false, None),
+        (FormerPlacement, true, true, Some(failure)),
+        (FormerPlacement, true, false, None),
     ] {
-        let container = Uncovered {
+        let container = UnplacedContainer {
             container: "shop-db-1".into(),
             has_data,
             coverage,
@@ -59,7 +59,7 @@ fn uncovered_container_is_a_failure_if_it_has_data() {
 #[test]
 fn called_service_without_a_record_names_its_departed_home() {
     let mut host = LocalHost::default();
-    let occasion = catalog::Occasion {
+    let occasion = catalog::DecisionContext {
         by: "a",
         reason: catalog::HomeReason::FirstStart,
         now: Timestamp::EPOCH,
@@ -86,7 +86,7 @@ fn called_service_without_a_record_names_its_departed_home() {
 fn awaited_service_names_a_project_with_the_same_services() {
     let local = LocalProjects {
         stand_ins: ["blog-main/db".into()].into(),
-        awaited: [("blog-main/db".into(), ["db".into(), "site".into()].into())].into(),
+        pending: [("blog-main/db".into(), ["db".into(), "site".into()].into())].into(),
         ..LocalProjects::default()
     };
     let found = problems(&local, &[database("blog/db", "db,site")]);

@@ -23,7 +23,7 @@ fn any_service() -> impl Strategy<Value = Service> {
         port,
         service_port,
         ip: ip.into(),
-        access: Access::Public,
+        access: PortAccess::Public,
         claim_state,
     });
     let status = prop::sample::select(vec![0_i64, 0, 0, 1, 2, 3, 4]).prop_map(Status::from_wire);
@@ -51,7 +51,7 @@ fn any_service() -> impl Strategy<Value = Service> {
                 proxy_mode: mode.into(),
                 weight: None,
                 locality: None,
-                traits: catalog::Traits::default(),
+                traits: catalog::Tags::default(),
                 status,
             },
         )
@@ -71,7 +71,7 @@ proptest! {
         services in prop::collection::vec(any_service(), 0..30),
         steps in prop::collection::vec(0..6_usize, 0..8),
     ) {
-        let mut state = State::new("here", "test");
+        let mut state = CatalogState::new("here", "test");
         let now = now();
         let mut router = Router::default();
         let mut services = services.into_iter().enumerate();
@@ -81,7 +81,7 @@ proptest! {
                 service.updated = seconds(900 + number as i128);
                 state.apply(service, Author::Own, now).unwrap();
             }
-            prop_assert_eq!(router.follow(state.snapshot()), &Routes::of(state.snapshot()));
+            prop_assert_eq!(router.follow(state.snapshot()), &Routes::from_snapshot(state.snapshot()));
         }
         let empty = Snapshot::empty("here", "test");
         prop_assert_eq!(router.follow(&empty), &Routes::default());
@@ -110,7 +110,7 @@ proptest! {
     #[test]
     fn route_invariants_hold(services in prop::collection::vec(any_service(), 0..12)) {
         let snapshot = &snapshot(&services);
-        let routes = Routes::of(snapshot);
+        let routes = Routes::from_snapshot(snapshot);
         let tcp = routes.by_port.iter().map(|entry| (Protocol::Tcp, entry));
         let udp = routes.udp.iter().map(|entry| (Protocol::Udp, entry));
         for (protocol, (service_port, route)) in tcp.chain(udp) {

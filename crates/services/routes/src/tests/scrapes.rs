@@ -7,7 +7,7 @@ use super::*;
 /// An instance with the port 8000 at the address 172.18.0.`last`.
 fn replica(host: &str, id: &str, last: u8, status: Status) -> Service {
     let service = with_access(
-        Access::Tunnel,
+        PortAccess::Tunnel,
         instance(host, id, "shop/api", 1, &[(0, 8000)]),
     );
     let mut service = at_ip(&format!("172.18.0.{last}"), with_status(status, service));
@@ -16,7 +16,7 @@ fn replica(host: &str, id: &str, last: u8, status: Status) -> Service {
 }
 
 /// The catalog of the host `own`. Only `there` accepts tunnels.
-fn catalog(own: &str, services: &[Service]) -> State {
+fn catalog(own: &str, services: &[Service]) -> CatalogState {
     let mut state = state(own, services);
     let there = TunnelHost {
         address: ([10, 0, 0, 2], 7946).into(),
@@ -26,7 +26,7 @@ fn catalog(own: &str, services: &[Service]) -> State {
     state
 }
 
-fn follow(router: &mut Router, state: &State) -> Routes {
+fn follow(router: &mut Router, state: &CatalogState) -> Routes {
     let host = LocalHost {
         tunnel_keys: vec![TunnelKey([1; 32])],
         ..LocalHost::default()
@@ -35,7 +35,7 @@ fn follow(router: &mut Router, state: &State) -> Routes {
 }
 
 /// Returns the ID of each target, and whether it has a destination.
-fn ways(routes: &Routes) -> Vec<(&str, bool)> {
+fn destinations(routes: &Routes) -> Vec<(&str, bool)> {
     let targets = routes.scrapes.values().flat_map(|targets| targets.iter());
     Vec::from_iter(targets.map(|target| (&*target.id, target.destination().is_some())))
 }
@@ -53,7 +53,7 @@ fn existing_instances_are_targets_whatever_their_status() {
     ];
     let routes = follow(&mut Router::default(), &catalog("here", &services));
     assert_eq!(
-        ways(&routes),
+        destinations(&routes),
         [("a", true), ("b", false), ("c", true), ("d", true)]
     );
 }
@@ -61,7 +61,7 @@ fn existing_instances_are_targets_whatever_their_status() {
 #[test]
 fn instance_of_a_dead_host_has_no_way_and_stays_while_the_host_is_listed() {
     let (mut router, mut state) = (Router::default(), catalog("here", &[]));
-    assert_eq!(ways(&follow(&mut router, &state)), []);
+    assert_eq!(destinations(&follow(&mut router, &state)), []);
     let dead = DepartedHost {
         name: "there".into(),
         address: ([10, 0, 0, 2], 7946).into(),
@@ -73,7 +73,7 @@ fn instance_of_a_dead_host_has_no_way_and_stays_while_the_host_is_listed() {
     };
     state.merge_departed(dead, now());
     let routes = follow(&mut router, &state);
-    assert_eq!(ways(&routes), [("a", false)]);
+    assert_eq!(destinations(&routes), [("a", false)]);
     assert!(routes.named.is_empty());
     state.clear_departed();
     assert!(follow(&mut router, &state).scrapes.is_empty());

@@ -1,23 +1,23 @@
 //! Routes while the host `away` is silent.
 
-use catalog::{SILENCE_GRACE, Sticky, Traits, TunnelHost, TunnelKey, Upkeep};
+use catalog::{ExpiryPolicy, SILENCE_GRACE, Sticky, Tags, TunnelHost, TunnelKey};
 
 use super::*;
 
-fn on(host: &str, label: impl FnOnce(&mut Traits)) -> Service {
+fn on(host: &str, label: impl FnOnce(&mut Tags)) -> Service {
     let mut service = in_mode("http", instance(host, host, "db", 1, &[(9000, 80)]));
     label(&mut service.traits);
     service
 }
 
-fn end_stage(state: &mut State) {
+fn end_stage(state: &mut CatalogState) {
     let monotonic = state.next_expiry().unwrap();
     assert!(monotonic <= Instant::now() + SILENCE_GRACE);
     state.expire(Now { monotonic, ..now() });
 }
 
 struct Outage {
-    state: State,
+    state: CatalogState,
     router: Router,
     before: Routes,
 }
@@ -55,7 +55,9 @@ impl Outage {
     fn seen(&mut self) -> (Vec<&str>, Vec<&str>, bool) {
         let routes = self.routes();
         let route = &routes.by_port[&9000];
-        let lasts = routes.lasting.contains(&instance_token("away", "away"));
+        let lasts = routes
+            .retained_instances
+            .contains(&instance_token("away", "away"));
         (hostnames(&route.endpoints), hostnames(&route.silent), lasts)
     }
 }
@@ -67,23 +69,25 @@ fn silent_instance_stays_only_where_no_other_serves_as_well() {
     for (other, used, is_kept) in [
         (plain.clone(), "here", false),
         (with_status(Status::Unhealthy, plain), "away", true),
-        (on("here", Traits::set_backup), "away", true),
+        (on("here", Tags::set_backup), "away", true),
         (sticky(Sticky::OwnCookie), "here", true),
         (sticky(Sticky::Client), "here", true),
     ] {
-        let mut outage = Outage::of(&[on("away", Traits::set_closing), other]);
+        let mut outage = Outage::of(&[on("away", Tags::set_closes_connections), other]);
         let kept = Vec::from_iter(is_kept.then_some("away"));
         assert_eq!(outage.seen(), (vec![used], kept.clone(), true));
         end_stage(&mut outage.state);
         assert_eq!(outage.seen(), (vec![used], kept, is_kept));
-        outage.state.member_up("away", Upkeep::Membership, now());
+        outage
+            .state
+            .member_up("away", ExpiryPolicy::Membership, now());
         assert_eq!(outage.routes().clone(), outage.before);
     }
 }
 
 #[test]
 fn time_a_failed_check_and_a_promotion_end_the_wait() {
-    let ends: [fn(&mut State); 4] = [
+    let ends: [fn(&mut CatalogState); 4] = [
         end_stage,
         |state| state.end_silence("away"),
         |state| announce(state, with_status(Status::Unhealthy, on("away", |_| ()))),
@@ -91,8 +95,8 @@ fn time_a_failed_check_and_a_promotion_end_the_wait() {
     ];
     for end in ends {
         let mut outage = Outage::of(&[
-            on("away", Traits::set_closing),
-            on("here", Traits::set_backup),
+            on("away", Tags::set_closes_connections),
+            on("here", Tags::set_backup),
         ]);
         end_stage(&mut outage.state);
         assert_eq!(outage.seen(), (vec!["away"], vec!["away"], true));
@@ -103,7 +107,7 @@ fn time_a_failed_check_and_a_promotion_end_the_wait() {
 
 #[test]
 fn silent_instance_keeps_its_tunnel_while_this_host_has_a_key() {
-    let mut outage = Outage::of(&[with_access(Access::Tunnel, on("away", |_| ()))]);
+    let mut outage = Outage::of(&[with_access(PortAccess::Tunnel, on("away", |_| ()))]);
     let before = outage.before.by_port[&9000].endpoints.clone();
     assert_eq!(outage.routes().by_port[&9000].endpoints, before);
     outage.router.set_host(&LocalHost::default());

@@ -1,6 +1,6 @@
 //! Routes to private ports, and between private hosts.
 
-use catalog::{Namespace, PrivateContainer, Residence, TunnelHost, TunnelKey};
+use catalog::{AddressOwnership, NetworkNamespace, PrivateContainer, TunnelHost, TunnelKey};
 
 use super::*;
 
@@ -8,7 +8,7 @@ const CONTAINER: &str = "172.17.0.2:80";
 const TUNNELED: &str = "172.17.0.2:80 via 10.0.0.2:7946";
 
 /// An instance at [`CONTAINER`], with the ServicePort 9500.
-fn container(host: &str, name: &str, access: Access) -> Service {
+fn container(host: &str, name: &str, access: PortAccess) -> Service {
     let mut service = instance(host, name, name, 1, &[(9500, 80)]);
     for port in service.ports.iter_mut().flatten() {
         (port.ip, port.access) = ("172.17.0.2".into(), access);
@@ -41,8 +41,8 @@ fn destinations(routes: &Routes) -> Vec<String> {
 
 #[test]
 fn tunnel_use_follows_access_keys_and_privacy() {
-    use Access::{Local, Public, Tunnel};
     use ExclusionReason::{NoKey, NoTunnel};
+    use PortAccess::{Local, Public, Tunnel};
     // One router and one state for each access, so that the changes between the rows are followed, too.
     let (mut router, mut current) = (Router::default(), None);
     for (access, own, other, expected) in [
@@ -72,13 +72,14 @@ fn tunnel_use_follows_access_keys_and_privacy() {
         assert_eq!(destinations(&routes), routed, "{case}");
         assert_eq!(reasons(&routes), excluded);
         let builtin_ports = usize::from(expected == Ok(TUNNELED));
-        assert_eq!(routes.fallback().by_port.len(), builtin_ports);
+        assert_eq!(routes.for_builtin_proxy().by_port.len(), builtin_ports);
     }
 }
 
 #[test]
 fn same_address_on_three_hosts_gives_three_endpoints() {
-    let services = ["here", "there", "yonder"].map(|host| container(host, "web", Access::Tunnel));
+    let services =
+        ["here", "there", "yonder"].map(|host| container(host, "web", PortAccess::Tunnel));
     let mut state = state("here", &services);
     state.set_tunnel_host("there", peer(2, false));
     state.set_tunnel_host("yonder", peer(3, false));
@@ -93,10 +94,10 @@ fn same_address_on_three_hosts_gives_three_endpoints() {
 
 /// An instance that is published only at 127.0.0.1, on a host with a key.
 fn on_loopback(host: &str) -> Service {
-    let mut service = at_ip("127.0.0.1", container(host, "web", Access::Public));
+    let mut service = at_ip("127.0.0.1", container(host, "web", PortAccess::Public));
     let ports = service.ports.as_mut().unwrap();
     ports.push(Port {
-        access: Access::Tunnel,
+        access: PortAccess::Tunnel,
         ..ports[0].clone()
     });
     service
@@ -111,7 +112,7 @@ fn host_uses_its_own_instance_on_loopback_unless_a_label_says_otherwise() {
         own
     };
     let (there, both) = (on_loopback("there"), &["here", "there"][..]);
-    let unpublished = |host| container(host, "web", Access::Tunnel);
+    let unpublished = |host| container(host, "web", PortAccess::Tunnel);
     for (own, other, used, reserve) in [
         (own(|_| ()), &there, &["here"][..], 1),
         (
@@ -159,19 +160,23 @@ fn host_uses_its_own_instance_on_loopback_unless_a_label_says_otherwise() {
 
 #[test]
 fn tunnel_tag_identifies_host_service_and_port() {
-    let web = container("there", "web", Access::Tunnel);
+    let web = container("there", "web", PortAccess::Tunnel);
     let mut sender = state("here", [&web]);
     sender.set_tunnel_host("there", peer(2, false));
     let routes = derive(&mut Router::default(), &sender, &host(true, false));
     let tag = routes.by_port[&9500].endpoints[0].tunnel.unwrap().tag;
     let web_in = |status| with_status(status, web.clone());
-    let database = container("there", "database", Access::Tunnel);
+    let database = container("there", "database", PortAccess::Tunnel);
     for (own, service, is_target) in [
         ("there", web.clone(), true),
         ("there", web_in(Status::Draining), true),
         ("there", web_in(Status::Tombstone), false),
         ("there", database, false),
-        ("yonder", container("yonder", "web", Access::Tunnel), false),
+        (
+            "yonder",
+            container("yonder", "web", PortAccess::Tunnel),
+            false,
+        ),
         ("yonder", web.clone(), false),
     ] {
         let state = state(own, &[service]);
@@ -184,8 +189,8 @@ fn tunnel_tag_identifies_host_service_and_port() {
 
 #[test]
 fn private_port_of_this_host_has_the_residence_of_its_own_container() {
-    let state = state("here", &[container("here", "web", Access::Tunnel)]);
-    let known = |process| Residence::Known {
+    let state = state("here", &[container("here", "web", PortAccess::Tunnel)]);
+    let known = |process| AddressOwnership::Known {
         port: None,
         process: Some(process),
     };
@@ -194,9 +199,9 @@ fn private_port_of_this_host_has_the_residence_of_its_own_container() {
     for (id, ip, process, expected) in [
         ("web", "172.17.0.2", 1, known(1)),
         ("web", "172.17.0.2", 2, known(2)),
-        ("web", "172.17.0.3", 3, Residence::Unknown),
+        ("web", "172.17.0.3", 3, AddressOwnership::Unknown),
         ("web", "172.17.0.2", 4, known(4)),
-        ("admin", "172.17.0.2", 5, Residence::Unknown),
+        ("admin", "172.17.0.2", 5, AddressOwnership::Unknown),
     ] {
         let container = PrivateContainer {
             ip: ip.parse().unwrap(),
@@ -221,7 +226,10 @@ fn public_ports_expect_tunnels_only_from_private_hosts() {
         "127.0.0.1",
         instance("here", "2", "admin", 1, &[(9600, 81)]),
     );
-    let mut state = state("here", &[container("here", "web", Access::Public), hidden]);
+    let mut state = state(
+        "here",
+        &[container("here", "web", PortAccess::Public), hidden],
+    );
     let mut router = Router::default();
     for is_private in [false, true, false] {
         state.set_tunnel_host("there", peer(2, is_private));
@@ -239,7 +247,7 @@ fn public_ports_expect_tunnels_only_from_private_hosts() {
 
 #[test]
 fn destination_tells_the_instance_from_its_tunnel() {
-    let services = ["here", "there"].map(|host| container(host, "web", Access::Tunnel));
+    let services = ["here", "there"].map(|host| container(host, "web", PortAccess::Tunnel));
     let mut state = state("here", &services);
     state.set_tunnel_host("there", peer(2, false));
     let routes = derive(&mut Router::default(), &state, &host(true, false));
@@ -258,7 +266,7 @@ fn destination_tells_the_instance_from_its_tunnel() {
 fn proxy_without_tunnels_refuses_tcp_and_answers_http_itself() {
     let remote = |name, port| {
         with_access(
-            Access::Tunnel,
+            PortAccess::Tunnel,
             instance("there", name, name, 1, &[(port, 80)]),
         )
     };
@@ -270,7 +278,7 @@ fn proxy_without_tunnels_refuses_tcp_and_answers_http_itself() {
     let mut state = state("here", &services);
     state.set_tunnel_host("there", peer(2, false));
     let routes = derive(&mut Router::default(), &state, &host(true, false));
-    assert_eq!((routes.served().count(), routes.udp.len()), (2, 1));
+    assert_eq!((routes.served_routes().count(), routes.udp.len()), (2, 1));
     let routes = routes.without_tunnels();
     assert!(routes.by_port.keys().eq([&2]) && routes.udp.is_empty());
     assert!(routes.by_port[&2].is_vacant());
@@ -279,14 +287,14 @@ fn proxy_without_tunnels_refuses_tcp_and_answers_http_itself() {
 #[test]
 fn proxy_gets_the_keys_and_the_namespaces_of_containers() {
     let ip = [172, 17, 0, 2].into();
-    let namespace = Namespace {
+    let namespace = NetworkNamespace {
         process: 7,
         inode: 8,
         ip,
     };
     let rootless = PrivateContainer {
         ip,
-        residence: Residence::Unknown,
+        residence: AddressOwnership::Unknown,
         namespace: Some(namespace),
     };
     let mut own = host(true, false);
@@ -298,7 +306,7 @@ fn proxy_gets_the_keys_and_the_namespaces_of_containers() {
 
 #[test]
 fn tunnels_lead_to_instances_of_this_host_from_their_start_to_their_end() {
-    let services = ["web", "wiki"].map(|name| container("here", name, Access::Tunnel));
+    let services = ["web", "wiki"].map(|name| container("here", name, PortAccess::Tunnel));
     let (mut router, mut state) = (Router::default(), state("here", []));
     for (status, expected) in [
         (Status::Tombstone, (0, false)),
@@ -315,7 +323,7 @@ fn tunnels_lead_to_instances_of_this_host_from_their_start_to_their_end() {
 
 #[test]
 fn several_changes_of_this_host_between_two_snapshots_all_apply() {
-    let mut state = state("here", &[container("there", "web", Access::Public)]);
+    let mut state = state("here", &[container("there", "web", PortAccess::Public)]);
     state.set_tunnel_host("there", peer(2, false));
     let mut router = Router::default();
     let routes = derive(&mut router, &state, &host(false, false));
@@ -328,8 +336,8 @@ fn several_changes_of_this_host_between_two_snapshots_all_apply() {
 #[test]
 fn only_instances_of_the_owner_make_a_port_private() {
     for (owner, rival, is_private) in [
-        (Access::Public, Access::Tunnel, false),
-        (Access::Tunnel, Access::Public, true),
+        (PortAccess::Public, PortAccess::Tunnel, false),
+        (PortAccess::Tunnel, PortAccess::Public, true),
     ] {
         let rival = container("here", "wiki", rival).with_claim_state(ClaimState::Waiting);
         let routes = routes([&container("here", "web", owner), &rival]);

@@ -6,13 +6,13 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use catalog::{LocalityPolicy, TunnelKey, Upkeep};
+use catalog::{ExpiryPolicy, LocalityPolicy, TunnelKey};
 use tokio::sync::watch;
 
 use super::*;
 
 fn deriver() -> RouteDeriver {
-    RouteDeriver::of_host_at([10, 0, 0, 1].into())
+    RouteDeriver::for_host_at([10, 0, 0, 1].into())
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn every_kind_of_change_is_published() {
         announce(&mut state, record);
         let expected = Routes {
             number: before.number + 1,
-            ..Routes::of(state.snapshot())
+            ..Routes::from_snapshot(state.snapshot())
         };
         assert_eq!(*deriver.derive(state.snapshot(), &host), expected);
     }
@@ -82,7 +82,7 @@ fn return_of_a_near_instance_sets_a_deadline() {
         ..instance(host, "1", "web", 1, &[(80, 8080)])
     };
     let (mut deriver, mut state) = (deriver(), state("here", [&web("there")]));
-    state.member_up("there", Upkeep::Membership, now());
+    state.member_up("there", ExpiryPolicy::Membership, now());
     deriver.derive(state.snapshot(), &LocalHost::default());
     assert_eq!(deriver.next_deadline(), None);
     announce(&mut state, web("here"));
@@ -96,10 +96,10 @@ fn readers_wait_until_routing_begins_or_the_writer_ends() {
     let mut context = Context::from_waker(Waker::noop());
     for has_routes in [true, false] {
         let (views_tx, mut views_rx) = watch::channel(Arc::new(View::empty("here", "test")));
-        let mut beginning = pin!(routing_begins(&mut views_rx));
+        let mut beginning = pin!(wait_for_routing(&mut views_rx));
         assert!(beginning.as_mut().poll(&mut context).is_pending());
         if has_routes {
-            views_tx.send_replace(View::of_routes(routes.clone()));
+            views_tx.send_replace(View::from_routes(routes.clone()));
             assert_eq!(*views_tx.borrow().routes, routes);
         }
         drop(views_tx);

@@ -19,7 +19,7 @@ fn elsewhere() -> Option<ClientAddresses> {
 }
 
 fn access(token: Option<&str>, token_reads: bool) -> Access {
-    let tokens_rx = token.map(|token| watch::channel(Arc::new(Tokens::one(token).unwrap())).1);
+    let tokens_rx = token.map(|token| watch::channel(Arc::new(Tokens::single(token).unwrap())).1);
     let names = ["localhost", "web-01", "web-01.local", "*.example.com"];
     Access::new(tokens_rx, token_reads, names.map(str::to_owned).to_vec())
 }
@@ -77,7 +77,7 @@ fn no_token_is_accepted_before_the_first_is_loaded() {
     let access = Access::new(Some(tokens_rx), false, vec![]);
     let drain = || access.authorize(elsewhere(), &head("POST", DRAIN, &[BEARER]));
     assert_eq!(drain(), Err(AccessError::WrongToken));
-    tokens_tx.send_replace(Arc::new(Tokens::one(TOKEN).unwrap()));
+    tokens_tx.send_replace(Arc::new(Tokens::single(TOKEN).unwrap()));
     assert_eq!(drain(), Ok(()));
 }
 
@@ -229,11 +229,11 @@ fn forwarded_request_that_counts_as_local_is_a_problem_for_a_while() {
     assert!(has_problem_after(
         THIS_HOST,
         "X-Other",
-        start + FORWARDED_SHOWN
+        start + FORWARDED_WARNING_TTL
     ));
     assert!(!has_problem_after(
         THIS_HOST,
         "X-Other",
-        start + 2 * FORWARDED_SHOWN
+        start + 2 * FORWARDED_WARNING_TTL
     ));
 }

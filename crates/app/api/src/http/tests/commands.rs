@@ -1,8 +1,8 @@
 //! Tests of drain and undrain: the request that the agent receives, and the response.
 
 use cluster_state::{
-    replica::Commanded,
-    route_ack::{Applied, Confirmation},
+    replica::DrainResult,
+    route_ack::{AckResult, Confirmation},
 };
 use tokio::sync::oneshot;
 
@@ -13,9 +13,9 @@ pub(super) fn done(
     name: &str,
     status: Status,
     until: Option<&str>,
-    applied_rx: Option<oneshot::Receiver<Applied>>,
+    applied_rx: Option<oneshot::Receiver<AckResult>>,
 ) -> DrainOutcome {
-    let done = Commanded {
+    let done = DrainResult {
         name: name.to_owned(),
         hostname: "web-01".to_owned(),
         status,
@@ -24,14 +24,14 @@ pub(super) fn done(
     };
     DrainOutcome::Done {
         done,
-        kept: 2,
+        drains_revision: 2,
         applied_rx,
     }
 }
 
-fn saved(revision: u64) -> Written {
+fn saved(revision: u64) -> WriteStatus {
     let is_saved = true;
-    Written { revision, is_saved }
+    WriteStatus { revision, is_saved }
 }
 
 /// Sends a command, and acts as the agent.
@@ -51,14 +51,14 @@ async fn drain_returns_its_end_and_the_confirmations() {
     let reply = post(path, |request| {
         assert_eq!(request.id, "a/1");
         let timeout = Some(Duration::from_secs(600));
-        assert_eq!(request.order, DrainOrder::Drain { timeout });
+        assert_eq!(request.order, DrainOperation::Drain { timeout });
         assert_eq!(request.wait, Some(Duration::from_secs(30)));
         let (applied_tx, applied_rx) = oneshot::channel();
         let confirmed = ["web-01", "web-02"].map(|host| Confirmation {
             host: host.to_owned(),
             after: Duration::from_millis(3),
         });
-        let outcome = Applied {
+        let outcome = AckResult {
             confirmed: confirmed.into(),
             unconfirmed: vec!["web-03".to_owned()],
             not_asked: vec!["go".to_owned()],
@@ -80,7 +80,10 @@ async fn drain_returns_its_end_and_the_confirmations() {
 #[tokio::test]
 async fn undrain_returns_the_new_status() {
     let reply = post("/api/v2/instances/1/undrain", |request| {
-        assert_eq!((&request.order, request.wait), (&DrainOrder::Undrain, None));
+        assert_eq!(
+            (&request.order, request.wait),
+            (&DrainOperation::Undrain, None)
+        );
         done("web", Status::Unhealthy, None, None)
     });
     let reply = reply.await;
@@ -98,7 +101,7 @@ async fn missing_instance_is_reported_with_its_host() {
     let elsewhere = &*records.find(|record| record.is_alive()).unwrap().id;
     for (id, message) in [(elsewhere, "it is on web-02"), ("no", "nor on any other")] {
         let path = format!("/api/v2/instances/{id}/drain");
-        let reply = post(&path, |_| DrainOutcome::NotHere).await;
+        let reply = post(&path, |_| DrainOutcome::UnknownInstance).await;
         reply.assert_error(404, message);
     }
 }

@@ -34,7 +34,7 @@ paths! {
     ApiEndpoint::Home => "/",
     // Covers the page's files, which are not part of the API.
     ApiEndpoint::Ui { .. } => "/ui/",
-    ApiEndpoint::UiByName => "/ui/index.html",
+    ApiEndpoint::UiIndexRedirect => "/ui/index.html",
     ApiEndpoint::Servers => "/servers",
     ApiEndpoint::Services => "/api/services.json",
     ApiEndpoint::OneService { .. } => "/api/services/{name}.json",
@@ -45,17 +45,17 @@ paths! {
     ApiEndpoint::Command(Command::Drain(DrainCommand { undrain: false, api_version: ApiVersion::V2, .. })) => "/api/v2/instances/{id}/drain",
     ApiEndpoint::Command(Command::Drain(DrainCommand { undrain: true, api_version: ApiVersion::V2, .. })) => "/api/v2/instances/{id}/undrain",
     ApiEndpoint::Command(Command::ForgetHost(_)) => "/api/v2/hosts/{host}/forget",
-    ApiEndpoint::Command(Command::ChooseHome(_)) => "/api/v2/homes/{service}",
+    ApiEndpoint::Command(Command::SetHome(_)) => "/api/v2/homes/{service}",
     ApiEndpoint::Command(Command::ForgetHome(_)) => "/api/v2/homes/{service}/forget",
     ApiEndpoint::V2(V2Endpoint::Inventories(_)) => "/api/v2/inventories/{name}",
     ApiEndpoint::V2(V2Endpoint::Problems) => "/api/v2/problems",
-    ApiEndpoint::Command(Command::NoteDeploy(_)) => "/api/v2/deploys/{name}",
-    ApiEndpoint::Command(Command::NoteDeployEvent(_)) => "/api/v2/deploys/{name}/events",
+    ApiEndpoint::Command(Command::RecordDeploy(_)) => "/api/v2/deploys/{name}",
+    ApiEndpoint::Command(Command::RecordDeployEvent(_)) => "/api/v2/deploys/{name}/events",
     ApiEndpoint::V2(V2Endpoint::DeployStatus(_)) => "/api/v2/deploys/{name}/status",
     ApiEndpoint::V2(V2Endpoint::Engine) => "/api/v2/engine",
     ApiEndpoint::V2(V2Endpoint::Homes) => "/api/v2/homes",
-    ApiEndpoint::Command(Command::TakeTurn(_)) => "/api/v2/turns/{service}/take",
-    ApiEndpoint::Command(Command::EndTurn(_)) => "/api/v2/turns/{service}/end",
+    ApiEndpoint::Command(Command::AcquireDeployLock(_)) => "/api/v2/turns/{service}/take",
+    ApiEndpoint::Command(Command::ReleaseDeployLock(_)) => "/api/v2/turns/{service}/end",
     ApiEndpoint::Command(Command::TakeHold(_)) => "/api/v2/holds/{service}/take",
     ApiEndpoint::Command(Command::EndHold(_)) => "/api/v2/holds/{service}/end",
     ApiEndpoint::Command(Command::DrainHost) => "/api/v2/host/drain",
@@ -219,7 +219,7 @@ async fn responses_match_their_schemas() {
     let (handler, mut agent) = handler(cluster().snapshot().clone());
     // Make wait requests return at once.
     agent.routing_rx.close();
-    agent.route(Routes::of(&agent.snapshot()));
+    agent.route(Routes::from_snapshot(&agent.snapshot()));
     agent.announce(Status::Draining);
     agent.recorded().await;
     let mut compared = 0;

@@ -178,9 +178,10 @@ async fn traffic_events_need_a_subscription() {
     };
     let mut plane = PlaneStatus::default();
     plane.ports.insert(8080, Arc::new(port));
-    agent
-        .reports
-        .publish("proxy", Report::of(Detail::Builtin(plane.into())));
+    agent.reports.publish(
+        "proxy",
+        Report::from_detail(PlaneDetail::Builtin(plane.into())),
+    );
     let second = stream.expect("traffic").await;
     assert_eq!(second.data["ports"][0]["connections_total"], 7);
     assert_eq!(started.elapsed().as_secs(), 2);

@@ -1,8 +1,8 @@
 //! Tests of the drain of a host: the orders that the agent receives, and the response.
 
 use cluster_state::{
-    drains::{HostDrain, drains_file::Kept},
-    route_ack::{Applied, Confirmation},
+    drains::{HostDrain, drains_file::StoredDrains},
+    route_ack::{AckResult, Confirmation},
 };
 
 use super::*;
@@ -17,7 +17,7 @@ fn catalog(own: usize, other: Status) -> Snapshot {
         port: 8080,
         service_port: 80,
         ip: "192.0.2.1".to_owned(),
-        access: catalog::Access::Public,
+        access: catalog::PortAccess::Public,
         claim_state: catalog::ClaimState::Holding,
     };
     merged(Vec::from_iter(records.map(|record| Service {
@@ -35,13 +35,13 @@ fn started(snapshot: Snapshot) -> (Arc<RequestHandler>, Agent) {
 }
 
 impl Agent {
-    async fn obey(&mut self) -> DrainOrder {
+    async fn obey(&mut self) -> DrainOperation {
         let request = self.host_drain_rx.recv().await.unwrap();
-        let host = (request.order != DrainOrder::Undrain).then_some(HostDrain { until: None });
-        let kept = Kept {
+        let host = (request.order != DrainOperation::Undrain).then_some(HostDrain { until: None });
+        let kept = StoredDrains {
             revision: 1,
             host,
-            ..Kept::default()
+            ..StoredDrains::default()
         };
         request.reply_tx.send(kept).unwrap();
         request.order
@@ -49,10 +49,10 @@ impl Agent {
 
     /// Responds to a confirmation request on behalf of the second host. Returns the number of
     /// instances in the request.
-    async fn answer_inquiry(&mut self, is_confirmed: bool) -> usize {
+    async fn confirm_routing(&mut self, is_confirmed: bool) -> usize {
         let request = self.routing_rx.recv().await.unwrap();
         let (host, after) = ("web-02".to_owned(), Duration::ZERO);
-        let mut applied = Applied::default();
+        let mut applied = AckResult::default();
         match is_confirmed {
             true => applied.confirmed.push(Confirmation { host, after }),
             false => applied.unconfirmed.push(host),
@@ -70,8 +70,8 @@ async fn host_must_confirm_every_batch_and_unseen_connections_are_null() {
         handler.send(head("POST", "/api/v2/host/drain", &[])),
         async {
             agent.obey().await;
-            assert_eq!(agent.answer_inquiry(true).await, 256);
-            assert_eq!(agent.answer_inquiry(false).await, 44);
+            assert_eq!(agent.confirm_routing(true).await, 256);
+            assert_eq!(agent.confirm_routing(false).await, 44);
         }
     );
     let document = reply.json();
@@ -92,8 +92,8 @@ async fn drain_is_taken_back_if_the_other_host_is_drained_at_the_same_time() {
         async {
             agent.obey().await;
             agent.publish(|snapshot| *snapshot = catalog(1, Status::Draining));
-            agent.answer_inquiry(true).await;
-            assert_eq!(agent.obey().await, DrainOrder::Undrain);
+            agent.confirm_routing(true).await;
+            assert_eq!(agent.obey().await, DrainOperation::Undrain);
         }
     );
     assert_eq!(reply.status, 409);

@@ -1,7 +1,7 @@
 //! Tests of non-streaming responses: those recorded from Go Sidecar, and those of `/api/v2`.
 
 use problem::Problem;
-use proxy::plane::Served;
+use proxy::plane::ServedRoutes;
 
 use super::{commands::done, *};
 
@@ -26,7 +26,7 @@ fn ordered(text: &str) -> Value {
 
 #[tokio::test]
 async fn responses_match_the_recordings() {
-    let heads: Value = serde_json::from_str(&vector("heads.json")).unwrap();
+    let heads: Value = serde_json::from_str(&recorded_body("heads.json")).unwrap();
     let mut compared = 0;
     for (file, recorded) in heads.as_object().unwrap() {
         let Some(request) = recorded["request"].as_str() else {
@@ -49,7 +49,7 @@ async fn responses_match_the_recordings() {
             while let Some(DrainRequest { id, reply_tx, .. }) = drain_rx.recv().await {
                 let outcome = match id.as_str() {
                     "3d7e1fd28a07" => done("frontend", Status::Draining, None, None),
-                    _ => DrainOutcome::NotHere,
+                    _ => DrainOutcome::UnknownInstance,
                 };
                 reply_tx.send(outcome).unwrap();
             }
@@ -61,7 +61,7 @@ async fn responses_match_the_recordings() {
         assert_eq!(comparable(&head[1..]), headers, "{request}");
         let length = format!("Content-Length: {}", body.len());
         assert!(head.contains(&length), "{request}: {head:?}");
-        let expected = vector(file);
+        let expected = recorded_body(file);
         match file.as_str() {
             // The page contains ages relative to the current time; its own test compares them.
             "servers.txt" | "after-kill-servers.txt" => {
@@ -113,17 +113,17 @@ async fn readiness_lists_the_awaited_parts() {
 #[tokio::test]
 async fn readiness_reports_the_trouble_of_a_lagging_data_plane() {
     let (handler, agent) = handler(empty());
-    let mut haproxy = Report::of(Detail::Haproxy(Arc::default()));
-    haproxy.served = Some(Served::default());
-    haproxy.trouble = Some(Problem::failed("haproxy", "\"/run\" is read-only"));
+    let mut haproxy = Report::from_detail(PlaneDetail::Haproxy(Arc::default()));
+    haproxy.served = Some(ServedRoutes::default());
+    haproxy.error = Some(Problem::failed("haproxy", "\"/run\" is read-only"));
     agent.reports.publish("haproxy", haproxy);
     agent.ready_tx.send_replace(vec!["proxy"]);
     let expected = r#"{"status":"waiting","awaited":["proxy"],"trouble":"\"/run\" is read-only"}"#;
     assert_eq!(handler.get("/ready").await.text(), expected);
-    let haproxy = Report::of(Detail::Haproxy(Arc::default()));
+    let haproxy = Report::from_detail(PlaneDetail::Haproxy(Arc::default()));
     agent.reports.publish("haproxy", haproxy);
     let mut proxy = Arc::<PlaneStatus>::default().report();
-    proxy.trouble = Some(Problem::failed("proxy", "no answer"));
+    proxy.error = Some(Problem::failed("proxy", "no answer"));
     agent.reports.publish("proxy", proxy);
     assert_eq!(handler.get("/ready").await.json()["trouble"], "no answer");
     // The data plane's error is omitted while `/ready` waits for a different component.

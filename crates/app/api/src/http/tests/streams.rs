@@ -11,7 +11,7 @@ async fn watch_sends_a_document_at_once_and_after_each_change() {
     let mut state = handler.open("/api/watch?by_service=false", &[]).await;
     let mut by_name = handler.open("/watch", &[]).await;
     let mut expect = async |file| {
-        assert_eq!(state.part().await, vector(file));
+        assert_eq!(state.part().await, recorded_body(file));
         assert_eq!(
             by_name.part().await,
             json::encode_by_name(&agent.snapshot())
@@ -100,7 +100,7 @@ async fn each_document_is_a_chunk_and_shutdown_ends_the_response() {
     let mut stream = server.connect(&get("/api/watch")).await;
     let (head, recorded) = (
         response_head(&mut stream).await,
-        vector("api-watch.head.txt"),
+        recorded_body("api-watch.head.txt"),
     );
     assert!(head.iter().any(|line| line == "Transfer-Encoding: chunked"));
     assert_eq!(comparable(head), comparable(recorded.lines()));
@@ -176,7 +176,7 @@ async fn slow_but_reading_client_stays_connected() {
             length => response.extend_from_slice(&piece[..length]),
         }
     }
-    assert!(response.ends_with(vector("api-state.json").as_bytes()));
+    assert!(response.ends_with(recorded_body("api-state.json").as_bytes()));
 }
 
 #[tokio::test(start_paused = true)]

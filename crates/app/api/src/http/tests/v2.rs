@@ -31,10 +31,10 @@ pub(super) fn at(second: u64) -> Now {
 }
 
 /// Instances of `web` on hosts that are alive, dead, left, and never members.
-pub(super) fn cluster() -> State {
-    let mut state = State::new("web-01", "lab");
+pub(super) fn cluster() -> CatalogState {
+    let mut state = CatalogState::new("web-01", "lab");
     for name in ["web-01", "web-02", "web-03", "web-04"] {
-        state.member_up(name, Upkeep::Membership, at(0));
+        state.member_up(name, ExpiryPolicy::Membership, at(0));
     }
     for (host, status) in [
         ("web-01", Status::Alive),
@@ -142,7 +142,7 @@ async fn explanations_are_limited_and_closed_to_other_origins() {
 async fn instance_includes_its_check_and_routes() {
     let (handler, agent) = handler(cluster().snapshot().clone());
     let own = instance("web-01", "0f", Status::Alive, 1);
-    agent.route(Routes::of(&merged(vec![own])));
+    agent.route(Routes::from_snapshot(&merged(vec![own])));
     let fields = ["check_at_host", "routes/0/routed", "routes/0/reason"];
     for (host, expected) in [
         ("web-01", json!([true, true, null])),
@@ -165,7 +165,8 @@ async fn instance_includes_its_check_and_routes() {
 #[tokio::test]
 async fn routes_include_exclusions_with_their_reasons() {
     let (handler, agent) = handler(empty());
-    let mut routes = Routes::of(&merged(vec![instance("web-01", "a", Status::Alive, 1)]));
+    let mut routes =
+        Routes::from_snapshot(&merged(vec![instance("web-01", "a", Status::Alive, 1)]));
     // A route without an endpoint is not listed.
     routes.by_port.insert(8081, Arc::default());
     let excluded = |reason| Exclusion {

@@ -1,6 +1,6 @@
 //! Tests for `/api/v2/wait`.
 
-use cluster_state::route_ack::{Applied, Confirmation};
+use cluster_state::route_ack::{AckResult, Confirmation};
 
 use super::*;
 
@@ -12,9 +12,9 @@ fn wait(instances: &[Service], query: &str) -> (Agent, JoinHandle<Value>) {
     (agent, document)
 }
 
-fn confirmed() -> Applied {
+fn confirmed() -> AckResult {
     let (host, after) = ("web-01".to_owned(), Duration::from_micros(2500));
-    let mut applied = Applied::default();
+    let mut applied = AckResult::default();
     applied.confirmed.push(Confirmation { host, after });
     applied
 }
@@ -100,7 +100,7 @@ async fn instance_with_an_excluded_port_is_neither_routed_nor_gone() {
             ("web?gone=true&timeout=1s", "unhealthy"),
         ] {
             let (agent, document) = wait(&[instance.clone(), older.clone()], query);
-            agent.route(Routes::of(&agent.snapshot()));
+            agent.route(Routes::from_snapshot(&agent.snapshot()));
             let document = timeout(Duration::from_secs(9), document).await;
             let document = document.expect("no confirmation is requested").unwrap();
             assert_eq!(document["outcome"], outcome, "{query}");

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use catalog::{Fingerprint, Timestamp};
 use history::{Event, Incident, RosterAction};
 
-use keys::roster::{self, Act};
+use keys::roster::{self, HostAction};
 
 use crate::{
     http::Api,
@@ -27,7 +27,7 @@ pub(super) fn without_lists(api: &Api) -> Admissions {
     }
 }
 
-pub(super) fn document(api: &Api) -> Admissions {
+pub(super) fn build(api: &Api) -> Admissions {
     let Some(keys) = api.commands().ok().and_then(|member| member.keys.as_ref()) else {
         return without_lists(api);
     };
@@ -82,7 +82,7 @@ pub(in crate::http) fn invitation(invitation: &roster::Invitation) -> Invitation
         roster::InvitationState::Expired => InvitationState::Expired,
         roster::InvitationState::Cancelled => InvitationState::Cancelled,
     };
-    let admitted = |act: &Act| AdmittedHost {
+    let admitted = |act: &HostAction| AdmittedHost {
         name: act.host.clone(),
         fingerprint: act.fingerprint.to_string(),
         at: act.at,

@@ -19,14 +19,14 @@ use std::{
 use bytes::Bytes;
 use catalog::{Change, Timestamp};
 use serde_json::value::RawValue;
-use sys::journal::{Cursor, Journal, Missed};
+use sys::journal::{Cursor, Journal, Lagged};
 use tokio::{
     sync::watch,
     time::{Instant, sleep_until},
 };
 
 use crate::{
-    http::streaming::Reader,
+    http::streaming::ChunkSource,
     schema::{self, Changes, Reset, encode},
 };
 
@@ -37,9 +37,9 @@ const BATCH_CHANGES_MAX: usize = 16;
 /// Delay per client after a wake-up. Waking a client and writing to it takes less than half of
 /// this, so all clients together never use more than half a CPU, regardless of the number of
 /// events.
-const WAKEUP_PAUSE_PER_CLIENT: Duration = Duration::from_micros(20);
+const WAKEUP_DELAY_PER_CLIENT: Duration = Duration::from_micros(20);
 /// Shorter delays are accumulated, as timers are not more precise than this.
-const WAKEUP_PAUSE_MIN: Duration = Duration::from_millis(1);
+const WAKEUP_DELAY_MIN: Duration = Duration::from_millis(1);
 /// Clients are woken in this many groups, one after the other, so that other tasks need not wait for all clients.
 const CLIENT_GROUPS: usize = 16;
 
@@ -77,7 +77,7 @@ pub struct EventLog {
 
 /// A subscriber of the event log. It takes further events only when its connection can accept them.
 /// If the journal has dropped its position by then, it receives a `reset`.
-pub(super) struct Client {
+pub(super) struct Subscriber {
     log: Arc<EventLog>,
     /// Position in the journal of each subscribed topic.
     cursors: Vec<(Topic, u64, Arc<()>)>,
@@ -116,7 +116,7 @@ impl EventLog {
     }
 
     /// Waits until a client subscribes to the topic.
-    pub(super) async fn subscribed(&self, topic: Topic) {
+    pub(super) async fn wait_for_subscriber(&self, topic: Topic) {
         let has_client = |_: &usize| Arc::strong_count(&self.subscriptions[topic as usize]) > 1;
         // Cannot fail: the sender is part of the log.
         let _ = self.clients_tx.subscribe().wait_for(has_client).await;
@@ -129,17 +129,17 @@ impl EventLog {
         topics: impl IntoIterator<Item = Topic>,
         resume: Option<&str>,
         hello: impl FnOnce(String) -> String,
-    ) -> Client {
+    ) -> Subscriber {
         let wakeups_rx = self.wakeups_tx[*self.clients_tx.borrow() % CLIENT_GROUPS].subscribe();
         let journals = self.journals_tx.borrow();
-        let resumed = resume.and_then(|id| self.number(id));
+        let resumed = resume.and_then(|id| self.parse_change_id(id));
         let resumed = resumed.filter(|cursor| journals[CHANGES].after(*cursor).is_some());
         let lasts = journals.each_ref().map(Journal::last);
         drop(journals);
         let from = resumed.unwrap_or(lasts[CHANGES]);
         // With this ID, a client misses nothing if it loses the connection right after the first event.
-        let hello = self.event(from, "hello", &hello(self.id(lasts[CHANGES])));
-        let reset = (resume.is_some() && resumed.is_none()).then(|| self.reset(from));
+        let hello = self.encode_event(from, "hello", &hello(self.id(lasts[CHANGES])));
+        let reset = (resume.is_some() && resumed.is_none()).then(|| self.encode_reset(from));
         let cursors = topics.into_iter().map(|topic| {
             let cursor = match topic {
                 Topic::Changes => from,
@@ -152,7 +152,7 @@ impl EventLog {
         });
         let cursors = cursors.collect();
         self.clients_tx.send_modify(|clients| *clients += 1);
-        Client {
+        Subscriber {
             log: self.clone(),
             cursors,
             pending: [hello].into_iter().chain(reset).map(Bytes::from).collect(),
@@ -166,7 +166,7 @@ impl EventLog {
         let journals = self.journals_tx.borrow();
         let (journal, since) = (
             &journals[CHANGES],
-            since.map_or(Some(0), |id| self.number(id)),
+            since.map_or(Some(0), |id| self.parse_change_id(id)),
         );
         let after = since.and_then(|cursor| journal.after(cursor));
         let (last, kept, complete) = (journal.last(), journal.entries().len(), after.is_some());
@@ -190,7 +190,7 @@ impl EventLog {
     }
 
     /// Returns the number of the change with this ID; `None` if it has another epoch.
-    fn number(&self, id: &str) -> Option<u64> {
+    fn parse_change_id(&self, id: &str) -> Option<u64> {
         id.strip_prefix(&self.epoch)?
             .strip_prefix('-')?
             .parse()
@@ -198,21 +198,21 @@ impl EventLog {
     }
 
     /// Encodes a server-sent event whose ID is that of the change with this number.
-    fn event(&self, number: u64, name: &str, data: &str) -> String {
+    fn encode_event(&self, number: u64, name: &str, data: &str) -> String {
         format!("id: {}\nevent: {name}\ndata: {data}\n\n", self.id(number))
     }
 
     /// The event that reports missed changes and the new position of the client.
-    fn reset(&self, number: u64) -> String {
+    fn encode_reset(&self, number: u64) -> String {
         let last = self.id(number);
-        self.event(number, "reset", &encode(&Reset { last }))
+        self.encode_event(number, "reset", &encode(&Reset { last }))
     }
 
     async fn record_changes(&self, mut changes: Cursor<Change>) {
         while let Some(next) = changes.next().await {
             match next {
                 Ok(change) => self.record(&change, SystemTime::now().into()),
-                Err(Missed(lost)) => self
+                Err(Lagged(lost)) => self
                     .journals_tx
                     .send_modify(|journals| journals[CHANGES].skip(lost)),
             }
@@ -230,7 +230,7 @@ impl EventLog {
             previous: Some(change.previous.into()),
             instance: (&*change.service).into(),
         });
-        self.publish(Topic::Changes, self.event(number, "change", &data));
+        self.publish(Topic::Changes, self.encode_event(number, "change", &data));
     }
 
     /// Wakes the client groups round-robin, each only if there are events since its last wake-up.
@@ -246,15 +246,15 @@ impl EventLog {
             let _ = journals_rx[group].changed().await;
             self.wakeups_tx[group].send_replace(());
             let (now, clients) = (Instant::now(), self.wakeups_tx[group].receiver_count());
-            next_wakeup = next_wakeup.max(now) + WAKEUP_PAUSE_PER_CLIENT.mul_f64(clients as f64);
-            if next_wakeup >= now + WAKEUP_PAUSE_MIN {
+            next_wakeup = next_wakeup.max(now) + WAKEUP_DELAY_PER_CLIENT.mul_f64(clients as f64);
+            if next_wakeup >= now + WAKEUP_DELAY_MIN {
                 sleep_until(next_wakeup).await;
             }
         }
     }
 }
 
-impl Client {
+impl Subscriber {
     /// Takes the next events of each topic, and advances the cursors.
     fn take_events(&mut self) {
         // Marked as seen before reading, so that a later event wakes this task again.
@@ -270,14 +270,16 @@ impl Client {
             }
             *cursor = journal.last();
             match topic {
-                Topic::Changes => self.pending.push_back(self.log.reset(*cursor).into()),
+                Topic::Changes => self
+                    .pending
+                    .push_back(self.log.encode_reset(*cursor).into()),
                 _ => self.pending.extend(journal.entries().cloned()),
             }
         }
     }
 }
 
-impl Reader for Client {
+impl ChunkSource for Subscriber {
     async fn next(&mut self) -> Option<Bytes> {
         while self.pending.is_empty() {
             self.take_events();
@@ -297,7 +299,7 @@ mod tests {
     async fn woken(clients: usize) -> (u128, usize) {
         let log = Arc::new(EventLog::starting_now());
         let clients = Vec::from_iter((0..clients).map(|_| log.connect([], None, |last| last)));
-        let is_woken = |client: &&Client| client.wakeups_rx.has_changed().unwrap();
+        let is_woken = |client: &&Subscriber| client.wakeups_rx.has_changed().unwrap();
         let (started, mut waking) = (Instant::now(), std::pin::pin!(log.wake_clients()));
         let (mut before, mut most) = (0, 0);
         loop {

@@ -10,7 +10,7 @@ use crate::{
     http::{
         query::{Query, invalid},
         request_handler::RequestHandler,
-        response::{self, Outcome},
+        response::{self, HandlerResult},
     },
     schema::{Hello, encode},
 };
@@ -18,8 +18,8 @@ use crate::{
 const EVENT_STREAM: &str = "text/event-stream";
 
 impl RequestHandler {
-    pub(super) fn events(&self, head: &Parts) -> Outcome {
-        let query = Query::of(head, &["topics", "last_event_id"])?;
+    pub(super) fn events(&self, head: &Parts) -> HandlerResult {
+        let query = Query::parse(head, &["topics", "last_event_id"])?;
         let mut topics = BTreeSet::from([Topic::Heartbeat]);
         for name in query.get("topics").unwrap_or("changes,hosts").split(',') {
             topics.insert(match name {
@@ -52,8 +52,8 @@ impl RequestHandler {
         Ok(response::no_cache(response))
     }
 
-    pub(super) fn changes(&self, head: &Parts) -> Outcome {
-        let query = Query::of(head, &["since"])?;
+    pub(super) fn changes(&self, head: &Parts) -> HandlerResult {
+        let query = Query::parse(head, &["since"])?;
         let expected = "the id of a change, such as 62fb1a04d8f2e-17";
         match query.get("since") {
             Some(id) if !is_change_id(id) => Err(invalid("since", id, expected)),

@@ -8,28 +8,28 @@ use sys::task::blocking;
 use super::{overview, uncached_json};
 use crate::{
     audience::Audience,
-    explain::{World, explain},
+    explain::{ExplainContext, explain},
     http::{
         Api,
         access::ClientAddresses,
-        documents::CachedDocuments,
-        proxy_document,
+        proxy_response,
         request_handler::RequestHandler,
-        response::{Outcome, reject},
-        routes_document,
+        response::{HandlerResult, reject},
+        response_cache::CachedBodies,
+        routes_response,
     },
     schema::{Instance, encode},
 };
 
 /// Longest wait for a permit while other explanations are running.
-const TURN_TIMEOUT: Duration = Duration::from_secs(5);
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl RequestHandler {
     /// Handles a request for an explanation. Like `/api/v2/local`, it is not open to pages of other
     /// origins.
-    pub(super) async fn explain(&self, subject: String, head: &Parts) -> Outcome {
+    pub(super) async fn explain(&self, subject: String, head: &Parts) -> HandlerResult {
         let turn = self.explanations.clone().acquire_owned();
-        let Ok(Ok(permit)) = tokio::time::timeout(TURN_TIMEOUT, turn).await else {
+        let Ok(Ok(permit)) = tokio::time::timeout(PERMIT_TIMEOUT, turn).await else {
             let message = "too many explanations at once; try again later";
             return reject(StatusCode::SERVICE_UNAVAILABLE, message);
         };
@@ -41,9 +41,9 @@ impl RequestHandler {
         let explaining = sys::task::spawn(async move {
             let (_permit, sources) = (permit, (api.clone(), documents.clone()));
             let mut world =
-                blocking(move || world(&sources.0, &sources.1, api_port, audience)).await;
+                blocking(move || build_context(&sources.0, &sources.1, api_port, audience)).await;
             let snapshot = &documents.snapshot;
-            let elsewhere = world.selected_elsewhere(&subject).into_iter();
+            let elsewhere = world.select_remote(&subject).into_iter();
             let elsewhere =
                 elsewhere.filter_map(|other| snapshot.service(&other.hostname, &other.id));
             let elsewhere = elsewhere.collect();
@@ -60,22 +60,27 @@ impl RequestHandler {
     }
 }
 
-fn world(api: &Api, documents: &CachedDocuments, api_port: u16, audience: Audience) -> World {
+fn build_context(
+    api: &Api,
+    documents: &CachedBodies,
+    api_port: u16,
+    audience: Audience,
+) -> ExplainContext {
     let (snapshot, routes) = (&documents.snapshot, api.views_rx.borrow().routes.clone());
-    World {
-        overview: overview::document(api, snapshot, documents.counts()),
+    ExplainContext {
+        overview: overview::build(api, snapshot, documents.counts()),
         instances: Vec::from_iter(
             snapshot
-                .listed()
-                .map(|record| Instance::of(snapshot, record)),
+                .services_including_departed()
+                .map(|record| Instance::from_record(snapshot, record)),
         ),
-        hosts: api.hosts.document().list.hosts.clone(),
-        homes: crate::http::homes::document(api),
-        routes: routes_document::document(&routes),
-        local: api.local.document(audience),
-        proxy: proxy_document::document(&api.local.proxy()),
+        hosts: api.hosts.current().list.hosts.clone(),
+        homes: crate::http::homes::current_homes(api),
+        routes: routes_response::build(&routes),
+        local: api.local.to_response(audience),
+        proxy: proxy_response::build(&api.local.proxy()),
         api_port,
         is_tls: api.tls.is_some(),
-        ..World::default()
+        ..ExplainContext::default()
     }
 }

@@ -9,26 +9,26 @@ use axum::http::request::Parts;
 use catalog::Timestamp;
 use history::{
     Incident, LIFESPAN,
-    collect::{EVENTS_MAX, Question},
+    collect::{EVENTS_MAX, HistoryQuery},
     merge::merge,
 };
 
 use super::{admissions, uncached_json};
 use crate::{
-    audience::{Audience, HIDDEN},
-    http::{Api, homes, query::Query, response::Outcome},
+    audience::{Audience, REDACTED},
+    http::{Api, homes, query::Query, response::HandlerResult},
     schema::{History, encode},
 };
 
 /// Handles a request for the history of the cluster or of a service.
-pub(super) async fn handle(api: &Api, head: &Parts) -> Outcome {
-    let query = Query::of(head, &["service", "since"])?;
+pub(super) async fn handle(api: &Api, head: &Parts) -> HandlerResult {
+    let query = Query::parse(head, &["service", "since"])?;
     let within = query.duration("since", LIFESPAN, "a duration such as 2h, up to 24h")?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let since = now.unwrap_or_default().as_secs();
     let since = since.saturating_sub(within.unwrap_or(LIFESPAN).as_secs());
     let service = query.get("service");
-    let question = Question {
+    let question = HistoryQuery {
         service: service.map(str::to_owned),
         since,
     };
@@ -36,7 +36,7 @@ pub(super) async fn handle(api: &Api, head: &Parts) -> Outcome {
     let mut collected = api.history.collect(&snapshot, &question).await;
     let since = Timestamp::EPOCH.plus(Duration::from_secs(since));
     if let Some(own) = collected.reports.first_mut() {
-        let events = admissions::events(&admissions::document(api), since);
+        let events = admissions::events(&admissions::build(api), since);
         own.events.extend(events.into_iter().map(Arc::new));
     }
     let mut hosts = Vec::from_iter(collected.reports.iter().map(|report| report.from.clone()));
@@ -49,7 +49,7 @@ pub(super) async fn handle(api: &Api, head: &Parts) -> Outcome {
                 ..
             } = &mut merged.event.incident
             {
-                HIDDEN.clone_into(evidence);
+                REDACTED.clone_into(evidence);
             }
         }
     }

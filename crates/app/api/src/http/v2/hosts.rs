@@ -23,15 +23,15 @@ use routes::View;
 
 /// All hosts known to this agent.
 #[derive(Debug)]
-pub struct Hosts {
+pub struct HostListCache {
     views_rx: watch::Receiver<Arc<View>>,
     pub(super) members_rx: watch::Receiver<Arc<Vec<Member>>>,
-    latest: Mutex<Option<Arc<HostsDocument>>>,
+    latest: Mutex<Option<Arc<HostListSnapshot>>>,
 }
 
 /// The hosts at one point in time.
 #[derive(Debug)]
-pub(super) struct HostsDocument {
+pub(super) struct HostListSnapshot {
     /// Version of the catalog snapshot, which counts every publication. The version in `list`
     /// counts only changes that matter to clients.
     publication: u64,
@@ -52,7 +52,7 @@ pub(super) struct Presence<'a> {
     fingerprint: &'a str,
 }
 
-impl HostsDocument {
+impl HostListSnapshot {
     /// Returns the presence of each host. A new event is sent only when these differ.
     pub(super) fn presences(&self) -> impl Iterator<Item = Presence<'_>> {
         self.list.hosts.iter().map(|host| Presence {
@@ -82,7 +82,7 @@ impl HostsDocument {
     }
 }
 
-impl Hosts {
+impl HostListCache {
     /// Combines the members of gossip with the hosts of the catalog.
     pub fn new(
         views_rx: watch::Receiver<Arc<View>>,
@@ -96,7 +96,7 @@ impl Hosts {
     }
 
     /// Returns the current hosts. Iterates over all instances if anything was published since the last call.
-    pub(super) fn document(&self) -> Arc<HostsDocument> {
+    pub(super) fn current(&self) -> Arc<HostListSnapshot> {
         let snapshot = self.views_rx.borrow().catalog.clone();
         let members = self.members_rx.borrow().clone();
         // Held during the iteration: concurrent callers wait for its result instead of repeating it.
@@ -109,7 +109,7 @@ impl Hosts {
         }
         let previous = latest.as_ref().map(|document| &*document.list.hosts);
         let list = list(&snapshot, &members, previous.unwrap_or_default());
-        let document = HostsDocument {
+        let document = HostListSnapshot {
             publication: snapshot.version,
             members,
             list,
@@ -211,7 +211,7 @@ fn host(name: &str, member: Option<&Member>, snapshot: &Snapshot) -> Host {
         last_heard: last_heard.map(|time| time.to_string()),
         last_updated: last_updated.map(|time| time.to_string()),
         last_changed: records.and_then(|records| if_set(records.last_changed)),
-        instances: Counts::of(snapshot, instances.chain(unrecorded)),
+        instances: Counts::from_instances(snapshot, instances.chain(unrecorded)),
         down_instances: down.iter().map(|instance| instance.id.clone()).collect(),
     }
 }
@@ -222,7 +222,9 @@ fn state_of_records(records: Option<&HostRecords>) -> HostState {
         // Other hosts announce its instances.
         Some(records) if records.live().next().is_some() => HostState::Alive,
         // All its tombstones were announced explicitly; none was inferred.
-        Some(records) if records.written().count() == records.services().len() => HostState::Left,
+        Some(records) if records.origin_records().count() == records.services().len() => {
+            HostState::Left
+        }
         _ => HostState::Dead,
     }
 }

@@ -11,15 +11,15 @@ use super::uncached_json;
 use crate::{
     http::{
         Api,
-        response::{Outcome, reject},
-        routes_document,
+        response::{HandlerResult, reject},
+        routes_response,
     },
     schema::{Instance, InstanceDetail, InstanceRoute, RouteObstacle, encode},
 };
 
 /// Handles a request for an instance. The response has no entity tag: the result of a health check
 /// differs each time.
-pub(super) async fn handle(api: &Api, hostname: &str, id: &str, head: &Parts) -> Outcome {
+pub(super) async fn handle(api: &Api, hostname: &str, id: &str, head: &Parts) -> HandlerResult {
     let view = api.views_rx.borrow().clone();
     let dead = view.catalog.departed.get(hostname);
     let of_dead_host = || dead?.instances.iter().find(|instance| instance.id == id);
@@ -46,7 +46,7 @@ pub(super) async fn handle(api: &Api, hostname: &str, id: &str, head: &Parts) ->
     });
     Ok(uncached_json(encode(&InstanceDetail {
         version: view.catalog.changes,
-        instance: Instance::of(&view.catalog, service),
+        instance: Instance::from_record(&view.catalog, service),
         check: check.filter(|_| is_own),
         check_at_host: is_own,
         failure: failures.into_values().next(),
@@ -66,7 +66,10 @@ fn called_ports(service: &Service, view: &View, proxy: &PlaneStatus) -> BTreeSet
     let addresses =
         ports.filter_map(|port| Some(SocketAddr::new(Service::address_of(port)?, port.port)));
     let called = addresses.filter(|address| {
-        proxy.has_called(&service.name, view.host.way_to(Protocol::Tcp, *address))
+        proxy.has_been_reached(
+            &service.name,
+            view.host.local_address_for(Protocol::Tcp, *address),
+        )
     });
     called.map(|address| address.port()).collect()
 }
@@ -102,5 +105,5 @@ fn why_unrouted(service: &Service, port: u16, routes: &Routes) -> Option<(RouteO
         let message = "this agent has not computed its route yet: the instance or the agent may have just started";
         return Some((RouteObstacle::Pending, message.to_owned()));
     };
-    Some((routes_document::reason(reason), reason.to_string()))
+    Some((routes_response::reason(reason), reason.to_string()))
 }

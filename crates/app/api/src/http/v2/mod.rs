@@ -2,7 +2,7 @@
 //! changed; `crate::schema` has the types.
 //!
 //! - `admissions`, `hosts`, `instance`, `overview`: the responses, apart from those in
-//!   `super::service_documents`
+//!   `super::service_responses`
 //! - `event_log`: journals of events, and their clients
 //! - `events`: server-sent events; `poller`: produces those about hosts, the agent's status and
 //!   traffic
@@ -36,17 +36,17 @@ use catalog::{Service, Status};
 
 pub use self::{
     event_log::{CHANGES_MAX, EventLog},
-    hosts::Hosts,
+    hosts::HostListCache,
     poller::run as poll_status,
 };
 use super::{
-    documents::{CachedDocuments, DocumentKind, ServiceDocument},
     embedded::{Embedded, embed},
-    homes, inventories, problems, proxy_document,
+    homes, inventories, problems, proxy_response,
     query::{Query, invalid},
     request_handler::RequestHandler,
-    response::{self, Outcome, json, reject},
-    routes_document, service_documents,
+    response::{self, HandlerResult, json, reject},
+    response_cache::{CachedBodies, CatalogBodyKind, ServiceBodyKind},
+    routes_response, service_responses,
 };
 use crate::schema::{Permissions, ServedRoutes, encode, encode_indented};
 
@@ -149,7 +149,7 @@ pub(super) fn resolve(
 
 impl RequestHandler {
     /// Handles a read request below `/api/v2/`.
-    pub(super) async fn handle_v2(&self, v2_endpoint: V2Endpoint, head: &Parts) -> Outcome {
+    pub(super) async fn handle_v2(&self, v2_endpoint: V2Endpoint, head: &Parts) -> HandlerResult {
         match v2_endpoint {
             V2Endpoint::OpenApi => Ok(json_with_etag(OPENAPI.text(), head)),
             V2Endpoint::Overview => Ok(self.overview()),
@@ -158,7 +158,7 @@ impl RequestHandler {
             V2Endpoint::Instances => self.instances(head).await,
             V2Endpoint::Instance(host, id) => instance::handle(&self.api, &host, &id, head).await,
             V2Endpoint::Hosts => {
-                let hosts = encode(&self.api.hosts.document().list);
+                let hosts = encode(&self.api.hosts.current().list);
                 Ok(json_with_etag(hosts, head))
             }
             V2Endpoint::Homes => homes::list(&self.api, head).await,
@@ -173,7 +173,7 @@ impl RequestHandler {
                 // Unknown parameters are ignored here, for backward compatibility.
                 let document = match head.uri.query() {
                     Some("lists=false") => admissions::without_lists(&self.api),
-                    _ => admissions::document(&self.api),
+                    _ => admissions::build(&self.api),
                 };
                 Ok(uncached_json(encode(&document)))
             }
@@ -185,17 +185,17 @@ impl RequestHandler {
                     self.api.local.calls.probe().await;
                 }
                 let audience = self.api.access.audience(head);
-                Ok(json(encode_indented(&self.api.local.document(audience))))
+                Ok(json(encode_indented(&self.api.local.to_response(audience))))
             }
             // Not open to pages of other origins: it contains paths and addresses.
             V2Endpoint::Settings => Ok(json(self.api.settings.to_string())),
-            V2Endpoint::Problems => Ok(uncached_json(problems::document(&self.api).await)),
+            V2Endpoint::Problems => Ok(uncached_json(problems::response_body(&self.api).await)),
             V2Endpoint::Access => {
-                let commands = self.api.access.for_commands(head);
+                let commands = self.api.access.command_access(head);
                 Ok(response::no_cache(json(encode(&Permissions { commands }))))
             }
             V2Endpoint::Proxy => {
-                let document = proxy_document::document(&self.api.local.proxy());
+                let document = proxy_response::build(&self.api.local.proxy());
                 Ok(response::allow_any_origin(json(encode_indented(&document))))
             }
             V2Endpoint::Changes => self.changes(head),
@@ -203,7 +203,7 @@ impl RequestHandler {
             V2Endpoint::Traffic => self.traffic(head).await,
             V2Endpoint::Wait(subject) => wait::handle(&self.api, subject, head).await,
             V2Endpoint::Explain(subject) => self.explain(subject, head).await,
-            V2Endpoint::Named(name) => self.named(&name).await,
+            V2Endpoint::Named(name) => self.look_up_name(&name).await,
             V2Endpoint::Events => self.events(head),
         }
     }
@@ -211,7 +211,7 @@ impl RequestHandler {
     /// Returns the entity tag of a response built from a snapshot. It contains the snapshot's
     /// version, not its change count: a refresh alters timestamps in the response without counting
     /// as a change.
-    fn tag(&self, documents: &CachedDocuments) -> String {
+    fn etag(&self, documents: &CachedBodies) -> String {
         let epoch = &self.api.event_log.epoch;
         let (catalog, routes) = documents.version();
         format!("\"{epoch}-{catalog}-{routes}\"")
@@ -219,43 +219,43 @@ impl RequestHandler {
 
     fn overview(&self) -> Response {
         let documents = self.document_cache.latest();
-        let overview = overview::document(&self.api, &documents.snapshot, documents.counts());
+        let overview = overview::build(&self.api, &documents.snapshot, documents.counts());
         uncached_json(encode(&overview))
     }
 
-    async fn services(&self, head: &Parts) -> Outcome {
-        Query::of(head, &[])?;
-        Ok(self.cached_document(DocumentKind::Summaries, head).await)
+    async fn services(&self, head: &Parts) -> HandlerResult {
+        Query::parse(head, &[])?;
+        Ok(self.cached_response(CatalogBodyKind::Summaries, head).await)
     }
 
     /// Responds with a cached body that covers the whole catalog, or with `304 Not Modified`.
-    async fn cached_document(&self, kind: DocumentKind, head: &Parts) -> Response {
-        let tag = self.tag(&self.document_cache.latest());
+    async fn cached_response(&self, kind: CatalogBodyKind, head: &Parts) -> Response {
+        let tag = self.etag(&self.document_cache.latest());
         if response::has_matching_etag(head, &tag) {
             return response::not_modified(&tag);
         }
         let accepts_gzip = response::accepts_gzip(head);
         let (documents, content) = self.document_cache.get(kind, accepts_gzip).await;
-        response::encoded(content, Some(&self.tag(&documents)))
+        response::encoded_json(content, Some(&self.etag(&documents)))
     }
 
-    fn service(&self, name: &str, head: &Parts) -> Outcome {
-        Query::of(head, &[])?;
+    fn service(&self, name: &str, head: &Parts) -> HandlerResult {
+        Query::parse(head, &[])?;
         let documents = self.document_cache.latest();
-        let Some(content) = documents.of_service(ServiceDocument::Instances, name) else {
+        let Some(content) = documents.service_body(ServiceBodyKind::Instances, name) else {
             let message = format!("no instances of {name} found");
             return reject(StatusCode::NOT_FOUND, message);
         };
-        let tag = self.tag(&documents);
+        let tag = self.etag(&documents);
         Ok(response::conditional(head, &tag, || json(content)))
     }
 
-    async fn instances(&self, head: &Parts) -> Outcome {
-        let query = Query::of(head, &["service", "host", "status"])?;
+    async fn instances(&self, head: &Parts) -> HandlerResult {
+        let query = Query::parse(head, &["service", "host", "status"])?;
         let (service, host) = (query.get("service"), query.get("host"));
-        let status = query.get("status").map(status).transpose()?;
+        let status = query.get("status").map(parse_status).transpose()?;
         if service.is_none() && host.is_none() && status.is_none() {
-            return Ok(self.cached_document(DocumentKind::Instances, head).await);
+            return Ok(self.cached_response(CatalogBodyKind::Instances, head).await);
         }
         let documents = self.document_cache.latest();
         let is_wanted = |record: &&Arc<Service>| {
@@ -263,9 +263,12 @@ impl RequestHandler {
                 && host.is_none_or(|host| record.hostname == host)
                 && status.is_none_or(|status| record.status == status)
         };
-        Ok(response::conditional(head, &self.tag(&documents), || {
-            let services = documents.snapshot.listed().filter(is_wanted);
-            json(service_documents::instances(
+        Ok(response::conditional(head, &self.etag(&documents), || {
+            let services = documents
+                .snapshot
+                .services_including_departed()
+                .filter(is_wanted);
+            json(service_responses::encode_instances(
                 &documents.snapshot,
                 None,
                 services,
@@ -280,7 +283,7 @@ impl RequestHandler {
         let document = ServedRoutes {
             version,
             bind_ip: self.api.proxy.bind_ip,
-            routes: routes_document::document(&routes),
+            routes: routes_response::build(&routes),
         };
         response::allow_any_origin(json_with_etag(encode_indented(&document), head))
     }
@@ -305,7 +308,7 @@ fn millis(duration: std::time::Duration) -> f64 {
 }
 
 /// Parses the name of a status, in any case.
-fn status(name: &str) -> Outcome<Status> {
+fn parse_status(name: &str) -> HandlerResult<Status> {
     let mut statuses = (0..=4).map(Status::from_wire);
     let status = statuses.find(|status| status.to_string().eq_ignore_ascii_case(name));
     let expected = "Alive, Tombstone, Unhealthy, Unknown, Draining";

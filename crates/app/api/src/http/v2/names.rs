@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 
 use super::uncached_json;
 use crate::{
-    http::{request_handler::RequestHandler, response::Outcome},
+    http::{request_handler::RequestHandler, response::HandlerResult},
     schema::{Container, Named, encode},
 };
 
@@ -25,7 +25,7 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(3);
 const SERVICE_LISTING_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl RequestHandler {
-    pub(super) async fn named(&self, name: &str) -> Outcome {
+    pub(super) async fn look_up_name(&self, name: &str) -> HandlerResult {
         let catalog = self.api.views_rx.borrow().catalog.clone();
         let of_service = catalog.services().filter(|record| record.name == name);
         let instances = of_service.filter(|record| !record.is_tombstone()).count();
@@ -64,7 +64,7 @@ impl RequestHandler {
     }
 
     /// Returns the one-off container of `docker compose run` with this ID, if Docker lists one.
-    pub(in crate::http) async fn one_off(&self, id: &str) -> Option<ContainerDiagnosis> {
+    pub(in crate::http) async fn find_one_off(&self, id: &str) -> Option<ContainerDiagnosis> {
         let mut containers = self.containers(LISTING_TIMEOUT).await.ok()?.into_iter();
         containers.find(|container| container.is_one_off && container.id == id)
     }

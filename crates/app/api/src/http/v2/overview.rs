@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use catalog::{Snapshot, Timestamp};
 
 use super::AGENT_VERSION;
-use crate::http::service_documents::Totals;
+use crate::http::service_responses::Totals;
 use crate::{
     audience::Audience,
     http::{Api, Role},
@@ -31,7 +31,7 @@ pub(super) fn status(api: &Api) -> AgentStatus {
 }
 
 /// Builds the `/api/v2/overview` response.
-pub(super) fn document(api: &Api, snapshot: &Snapshot, totals: &Totals) -> Overview {
+pub(super) fn build(api: &Api, snapshot: &Snapshot, totals: &Totals) -> Overview {
     Overview {
         agent_version: AGENT_VERSION.to_owned(),
         hostname: snapshot.hostname.to_string(),
@@ -41,7 +41,7 @@ pub(super) fn document(api: &Api, snapshot: &Snapshot, totals: &Totals) -> Overv
         version: snapshot.changes,
         status: status(api),
         proxy: api.proxy.clone(),
-        hosts: api.hosts.document().counts(),
+        hosts: api.hosts.current().counts(),
         instances: totals.instances,
         services: totals.services,
         closed_to_public: api.access.is_closed_to_public(),

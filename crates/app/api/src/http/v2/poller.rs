@@ -49,7 +49,7 @@ async fn hosts(api: &Api) {
     loop {
         members_rx.mark_unchanged();
         views_rx.mark_unchanged();
-        let (began, document) = (Instant::now(), api.hosts.document());
+        let (began, document) = (Instant::now(), api.hosts.current());
         let before = published.replace(document.clone());
         if before.is_none_or(|before| before.presences().ne(document.presences())) {
             let event = format!("event: hosts\ndata: {}\n\n", encode(&document.list.hosts));
@@ -67,7 +67,7 @@ async fn hosts(api: &Api) {
 async fn agent(api: &Api) {
     let (mut published, mut repeat_at) = (None, Instant::now());
     loop {
-        api.event_log.subscribed(Topic::Agent).await;
+        api.event_log.wait_for_subscriber(Topic::Agent).await;
         // Include the number of clients, so that the status is republished for a new client.
         let current = (*api.event_log.clients_tx.borrow(), overview::status(api));
         if published.as_ref() != Some(&current) || repeat_at <= Instant::now() {
@@ -83,7 +83,7 @@ async fn agent(api: &Api) {
 
 async fn traffic(api: &Api) {
     loop {
-        api.event_log.subscribed(Topic::Traffic).await;
+        api.event_log.wait_for_subscriber(Topic::Traffic).await;
         let (began, routes) = (Instant::now(), api.views_rx.borrow().routes.clone());
         let traffic = api.local.planes.traffic(&routes).await;
         let took = began.elapsed();
@@ -100,9 +100,9 @@ async fn traffic(api: &Api) {
         };
         let data = encode(&Traffic {
             at: SystemTime::now().into(),
-            trouble: traffic.trouble,
+            trouble: traffic.error,
             ports: traffic.ports.into_iter().map(port).collect(),
-            named_ports: traffic.named.into_iter().map(named).collect(),
+            named_ports: traffic.stand_in_ports.into_iter().map(named).collect(),
         });
         let event = format!("event: traffic\ndata: {data}\n\n");
         api.event_log.publish(Topic::Traffic, event);

@@ -4,41 +4,41 @@ use std::{sync::Arc, time::Duration};
 
 use axum::http::request::Parts;
 use tokio::{sync::Mutex, time::Instant};
-use traffic::{Question, WINDOWS};
+use traffic::{TrafficQuery, WINDOWS};
 
 use crate::http::{
-    encoded::Encoded,
+    encoded::CachedEncodings,
     query::{Query, invalid},
     request_handler::RequestHandler,
-    response::{self, Outcome},
-    service_documents::mark_down,
-    traffic_cache::Cached,
+    response::{self, HandlerResult},
+    service_responses::mark_down,
+    traffic_cache::CachedSummary,
 };
 use crate::schema::encode;
 
 impl RequestHandler {
-    pub(super) async fn traffic(&self, head: &Parts) -> Outcome {
-        let query = Query::of(head, &["window", "service"])?;
+    pub(super) async fn traffic(&self, head: &Parts) -> HandlerResult {
+        let query = Query::parse(head, &["window", "service"])?;
         let window = query.get("window").unwrap_or("1m");
         let index = WINDOWS.iter().position(|(name, _)| *name == window);
         let index = index.ok_or_else(|| invalid("window", window, "10s, 1m, 10m or 1h"))?;
-        let question = Question::new(WINDOWS[index].1, query.get("service").map(str::to_owned));
+        let question = TrafficQuery::new(WINDOWS[index].1, query.get("service").map(str::to_owned));
         // A summary for a single service is not cached.
         let unshared = Mutex::default();
         let slot = question.service.as_ref().map(|_| &unshared);
         let mut latest = slot.unwrap_or(&self.summaries[index]).lock().await;
         let cached = match &*latest {
-            Some(cached) if Instant::now() < cached.due => cached.clone(),
+            Some(cached) if Instant::now() < cached.expires_at => cached.clone(),
             _ => {
                 let view = self.api.views_rx.borrow().clone();
                 let mut summary = self.api.traffic.summary(&view.catalog, question).await;
                 mark_down(&view.catalog, &view.host.homes, &mut summary.services);
                 let due = Instant::now() + Duration::from_millis(summary.refresh_ms);
-                let encoded = Encoded::default();
-                let cached = Cached {
+                let encoded = CachedEncodings::default();
+                let cached = CachedSummary {
                     summary,
                     encoded,
-                    due,
+                    expires_at: due,
                 };
                 latest.insert(Arc::new(cached)).clone()
             }
@@ -47,9 +47,9 @@ impl RequestHandler {
         let make = move || {
             cached
                 .encoded
-                .make(accepts_gzip, || encode(&cached.summary))
+                .get_or_encode(accepts_gzip, || encode(&cached.summary))
         };
         let content = sys::task::blocking(make).await;
-        Ok(response::no_cache(response::encoded(content, None)))
+        Ok(response::no_cache(response::encoded_json(content, None)))
     }
 }

@@ -6,11 +6,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use api_types::selection::begins_id;
+use api_types::selection::matches_id_prefix;
 use axum::http::request::Parts;
 use catalog::{Service, Snapshot};
 use cluster_state::{
-    route_ack::Applied,
+    route_ack::AckResult,
     writer::{InstanceKey, RoutingRequest},
 };
 
@@ -26,7 +26,7 @@ use crate::{
     http::{
         Api,
         query::{Query, invalid},
-        response::Outcome,
+        response::HandlerResult,
     },
     schema::{ConfirmedHost, Instance, WaitOutcome, Waited, WaitedInstance, encode},
 };
@@ -39,7 +39,7 @@ const INSTANCES_MAX: usize = 256;
 
 /// Expected state of instances.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Condition {
+struct WaitCondition {
     /// A service name, or an instance ID or a prefix of one.
     subject: String,
     version: Option<String>,
@@ -51,7 +51,7 @@ struct Condition {
 
 /// Comparison of a snapshot with a condition.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Progress {
+enum WaitProgress {
     /// The condition is met by these instances.
     Met(Vec<InstanceKey>),
     /// The condition is not met yet.
@@ -60,9 +60,9 @@ enum Progress {
     Unknown,
 }
 
-impl Condition {
+impl WaitCondition {
     /// Parses the condition and the timeout of a request.
-    fn of(subject: String, query: &Query) -> Outcome<(Self, Duration)> {
+    fn parse(subject: String, query: &Query) -> HandlerResult<(Self, Duration)> {
         let number = |text: &str| {
             let count = text.parse().ok();
             let count = count.filter(|count| (1..=INSTANCES_MAX).contains(count));
@@ -90,24 +90,24 @@ impl Condition {
         if !named.is_empty() {
             return named;
         }
-        Vec::from_iter(all().filter(|record| begins_id(&self.subject, &record.id)))
+        Vec::from_iter(all().filter(|record| matches_id_prefix(&self.subject, &record.id)))
     }
 
-    fn progress(&self, view: &View) -> Progress {
+    fn progress(&self, view: &View) -> WaitProgress {
         let mut expected = self.instances(&view.catalog);
         if self.is_gone {
             if expected.is_empty() {
-                return Progress::Unknown;
+                return WaitProgress::Unknown;
             }
             // Go by the status, as the other hosts do: an instance that is excluded from a route
             // may rejoin it at any time.
             if expected.iter().any(|record| record.is_alive()) {
-                return Progress::Pending;
+                return WaitProgress::Pending;
             }
         } else {
             expected.retain(|record| is_routed(&view.routes, record));
             if expected.len() < self.count {
-                return Progress::Pending;
+                return WaitProgress::Pending;
             }
         }
         // Keep the newest instances: the hosts have known the others for a long time.
@@ -115,13 +115,13 @@ impl Condition {
         expected.truncate(INSTANCES_MAX);
         let keys = expected.into_iter();
         let keys = keys.map(|record| (record.hostname.clone(), record.id.clone()));
-        Progress::Met(keys.collect())
+        WaitProgress::Met(keys.collect())
     }
 
     /// Whether the condition is no longer met by these instances.
     fn is_outdated(&self, view: &View, met: &[InstanceKey]) -> bool {
         if self.is_gone {
-            return self.progress(view) == Progress::Pending;
+            return self.progress(view) == WaitProgress::Pending;
         }
         let mut instances = met.iter().map(|(host, id)| view.catalog.service(host, id));
         !instances.all(|record| record.is_some_and(|record| is_routed(&view.routes, record)))
@@ -141,7 +141,7 @@ fn exclusion<'a>(routes: &'a Routes, service: &Service) -> Option<&'a Exclusion>
 
 /// Returns the host and ID of each backup that gets no traffic. Such a backup still satisfies a
 /// wait, so that it can be deployed.
-fn standby(routes: &Routes) -> Vec<(&String, &String)> {
+fn standby_instances(routes: &Routes) -> Vec<(&String, &String)> {
     let numbered = routes.by_port.iter().chain(routes.udp.iter());
     let named = routes.named.values().flat_map(|service| &service.ports);
     let all = numbered
@@ -153,27 +153,27 @@ fn standby(routes: &Routes) -> Vec<(&String, &String)> {
 }
 
 /// Handles a wait request.
-pub(super) async fn handle(api: &Api, subject: String, head: &Parts) -> Outcome {
-    let query = Query::of(head, &["version", "count", "gone", "timeout"])?;
-    let (condition, within) = Condition::of(subject, &query)?;
+pub(super) async fn handle(api: &Api, subject: String, head: &Parts) -> HandlerResult {
+    let query = Query::parse(head, &["version", "count", "gone", "timeout"])?;
+    let (condition, within) = WaitCondition::parse(subject, &query)?;
     let until = Instant::now() + within;
     let applied = wait(api, &condition, until).await;
     let view = api.views_rx.borrow().clone();
     let audience = api.access.audience(head);
-    let document = document(api, &condition, &view, applied, audience).await;
+    let document = response_body(api, &condition, &view, applied, audience).await;
     Ok(uncached_json(document))
 }
 
 /// Waits until the condition is met and all hosts have responded, or until `until`. Returns the
 /// hosts' confirmations, if the condition is met.
-async fn wait(api: &Api, condition: &Condition, until: Instant) -> Option<Applied> {
+async fn wait(api: &Api, condition: &WaitCondition, until: Instant) -> Option<AckResult> {
     let mut views_rx = api.views_rx.clone();
     loop {
         let view = views_rx.borrow_and_update().clone();
         let changed = match condition.progress(&view) {
-            Progress::Unknown => return None,
-            Progress::Pending => timeout_at(until, views_rx.changed()).await,
-            Progress::Met(instances) => {
+            WaitProgress::Unknown => return None,
+            WaitProgress::Pending => timeout_at(until, views_rx.changed()).await,
+            WaitProgress::Met(instances) => {
                 let (applied_tx, mut applied_rx) = oneshot::channel();
                 let request = RoutingRequest {
                     instances: instances.clone(),
@@ -195,11 +195,11 @@ async fn wait(api: &Api, condition: &Condition, until: Instant) -> Option<Applie
     }
 }
 
-async fn document(
+async fn response_body(
     api: &Api,
-    condition: &Condition,
+    condition: &WaitCondition,
     view: &View,
-    applied: Option<Applied>,
+    applied: Option<AckResult>,
     audience: Audience,
 ) -> String {
     let mut instances = condition.instances(&view.catalog);
@@ -208,7 +208,7 @@ async fn document(
     }
     instances.truncate(INSTANCES_MAX);
     let is_complete =
-        |applied: &Applied| applied.unconfirmed.is_empty() && applied.not_asked.is_empty();
+        |applied: &AckResult| applied.unconfirmed.is_empty() && applied.not_asked.is_empty();
     let are_alive = instances.iter().all(|record| record.is_alive());
     let are_routed = instances
         .iter()
@@ -224,13 +224,13 @@ async fn document(
     let mut failures = api
         .failures(&view.catalog, instances.clone(), audience)
         .await;
-    let standby = standby(&view.routes);
+    let standby = standby_instances(&view.routes);
     let waited = instances.iter().map(|service| {
         let excluded =
             exclusion(&view.routes, service).map(|exclusion| exclusion.reason.to_string());
         let evidence = failures.remove(&(service.hostname.clone(), service.id.clone()));
         WaitedInstance {
-            instance: Instance::of(&view.catalog, service),
+            instance: Instance::from_record(&view.catalog, service),
             reason: evidence.or(excluded),
             standby: standby.contains(&(&service.hostname, &service.id)),
         }

@@ -13,9 +13,9 @@ use proxy::{
     builtin::{
         BUCKET_BOUNDS_MICROS, EndpointStatus, PlaneStatus, PortStatus, RequestStatus, TunnelStatus,
     },
-    plane::{Detail, Report, Reports},
+    plane::{PlaneDetail, Report, Reports},
 };
-use sys::released;
+use sys::release_fixtures;
 
 use super::*;
 use crate::{http::tests::passed_check, webhooks::ListenerStatus};
@@ -55,10 +55,22 @@ fn status() -> LocalStatus {
         ..KernelStatus::default()
     };
     let planes = Reports::default();
-    planes.publish("proxy", Report::of(Detail::Builtin(plane().into())));
-    planes.publish("haproxy", Report::of(Detail::Haproxy(haproxy.into())));
-    planes.publish("kernel", Report::of(Detail::Kernel(kernel.into())));
-    planes.publish("envoy", Report::of(Detail::Envoy(Arc::default())));
+    planes.publish(
+        "proxy",
+        Report::from_detail(PlaneDetail::Builtin(plane().into())),
+    );
+    planes.publish(
+        "haproxy",
+        Report::from_detail(PlaneDetail::Haproxy(haproxy.into())),
+    );
+    planes.publish(
+        "kernel",
+        Report::from_detail(PlaneDetail::Kernel(kernel.into())),
+    );
+    planes.publish(
+        "envoy",
+        Report::from_detail(PlaneDetail::Envoy(Arc::default())),
+    );
     LocalStatus {
         problems: || vec![Problem::failed("docker", "down")],
         sources_rx: sources("following"),
@@ -176,7 +188,7 @@ async fn released_metrics_are_exported_with_their_types_and_labels() {
     // Direct connections are not counted by packet, so these families have no samples, and thus no labels.
     let retired = ["sidecar_kernel_bytes_total", "sidecar_kernel_packets_total"];
     let table = table(&full_scrape().await);
-    for line in released::lines("metrics") {
+    for line in release_fixtures::lines("metrics") {
         let (family, kind) = line.split_once(' ').unwrap();
         let (name, labels) = name_and_labels(family);
         let is_exported = table.lines().skip(2).any(|row| {
@@ -198,7 +210,7 @@ async fn released_statsd_metrics_are_read() {
     let values = reading.counters.iter().chain(&reading.gauges);
     let mut names = Vec::from_iter(values.map(|(name, _)| *name));
     names.extend(reading.timers.iter().map(|(name, _)| *name));
-    for name in released::lines("statsd") {
+    for name in release_fixtures::lines("statsd") {
         assert!(names.contains(&name.as_str()), "{name}");
     }
 }

@@ -11,7 +11,7 @@ use clap::{Arg, Args, Command, FromArgMatches as _, ValueEnum, ValueHint};
 use problem::{Error, Exit};
 
 use crate::{
-    api_client::{address::Connection, agent::Agent, queries::Filter},
+    api_client::{address::Connection, agent::AgentClient, queries::InstanceFilter},
     terminal::output::Output,
 };
 
@@ -61,7 +61,7 @@ pub(super) async fn complete(
     let Some((word, before)) = line.words.split_last() else {
         return Ok(Exit::Ok);
     };
-    let position = Position::after(&program, before);
+    let position = CompletionContext::after(&program, before);
     let attached = word.split_once('=').filter(|_| word.starts_with("--"));
     let (argument, prefix) = match attached {
         Some((name, _)) => (flag(position.command, name), format!("{name}=")),
@@ -81,7 +81,7 @@ pub(super) async fn complete(
 }
 
 /// The parser state after the complete words of a command line.
-struct Position<'a> {
+struct CompletionContext<'a> {
     command: &'a Command,
     /// Flag whose value is the next word.
     open_flag: Option<&'a Arg>,
@@ -91,7 +91,7 @@ struct Position<'a> {
     connection: Vec<&'a str>,
 }
 
-impl<'a> Position<'a> {
+impl<'a> CompletionContext<'a> {
     fn after(program: &'a Command, words: &'a [String]) -> Self {
         let connection = connection_flags();
         let mut position = Self {
@@ -176,7 +176,8 @@ impl<'a> Position<'a> {
             words = &words[..words.len() - 1];
         }
         let matches = connection_flags().try_get_matches_from(words).ok()?;
-        let agent = Agent::of(&Connection::from_arg_matches(&matches).ok()?).ok()?;
+        let agent =
+            AgentClient::from_connection(&Connection::from_arg_matches(&matches).ok()?).ok()?;
         let value_name = argument.get_value_names()?.first()?;
         let mut kinds = value_name.split(['|', '[']);
         match kinds.find(|kind| ["HOST", "NAME", "SERVICE"].contains(kind))? {
@@ -187,9 +188,9 @@ impl<'a> Position<'a> {
             // These commands apply to the instances of the agent's own host.
             _ if ["drain", "undrain"].contains(&self.command.get_name()) => {
                 let overview = agent.overview().await.ok()?;
-                let filter = Filter {
+                let filter = InstanceFilter {
                     host: Some(&overview.hostname),
-                    ..Filter::default()
+                    ..InstanceFilter::default()
                 };
                 let own = agent.instances_with(filter).await.ok()?.read().ok()?;
                 let own = own.instances.into_iter();
@@ -235,7 +236,7 @@ mod tests {
     /// Returns the candidates without their descriptions; `None` for file names.
     async fn candidates(line: &str) -> Option<String> {
         let words = line.split(' ').map(str::to_owned).collect();
-        let mut output = Output::kept();
+        let mut output = Output::buffer();
         let program = ClientCommand::augment_subcommands(Command::new("sidecar"));
         let exit = complete(&Line { words }, program, &mut output).await;
         let text = output.text();
@@ -270,8 +271,8 @@ mod tests {
             ("wait --addr AGENT --version ", ""),
             ("services --addr FAILING ", ""),
         ] {
-            let line = line.replace("AGENT", &agent.place.address.to_string());
-            let line = line.replace("FAILING", &failing.place.address.to_string());
+            let line = line.replace("AGENT", &agent.endpoint.address.to_string());
+            let line = line.replace("FAILING", &failing.endpoint.address.to_string());
             assert_eq!(candidates(&line).await.unwrap(), expected, "{line}");
         }
     }

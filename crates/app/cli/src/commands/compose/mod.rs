@@ -8,18 +8,18 @@ pub(super) mod report;
 
 use clap::Args;
 use compose::{
-    engine::{Store, image},
-    files::Event,
+    compose_cli::FileSelection,
+    engine::{PlacementStore, image},
+    files::DeployPhase,
     image_check, notes,
     options::DeployOptions,
-    override_file::{recreation::foresee_dependents, unmanaged},
-    preparation::{self, Facts, Source},
-    programs::Selection,
+    override_file::{recreation::plan_dependent_recreations, unmanaged},
+    preparation::{self, PlanInputs, ProjectSource},
 };
 use deploy_state::DeployEvent;
-use multi_host::session::machine::Member as _;
+use multi_host::session::machine::MemberAgent as _;
 use problem::{Error, Exit, Problem};
-use sys::text::some_of;
+use sys::text::format_list;
 
 pub(super) use self::options::ProjectOptions;
 use super::{home, local_host::CONSOLE};
@@ -38,16 +38,16 @@ pub struct Options {
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let invocation = &options.project.invocation(DeployOptions::default());
     let connection = &options.project.connection;
-    let source = Source::find(invocation).await?;
+    let source = ProjectSource::find(invocation).await?;
     if options.off {
-        preparation::require_own_engine(&source.docker, connection).await?;
+        preparation::require_same_daemon(&source.docker, connection).await?;
         connection
-            .note_deploy(&source.project.name, DeployEvent::Withdrawn)
+            .report_deploy_event(&source.project.name, DeployEvent::Withdrawn)
             .await;
-        return turn_off(&source, output).await;
+        return remove_override(&source, output).await;
     }
-    let facts = Facts::gather(source, invocation, connection, CONSOLE).await?;
-    let Source {
+    let facts = PlanInputs::gather(source, invocation, connection, CONSOLE).await?;
+    let ProjectSource {
         docker,
         compose,
         files,
@@ -57,40 +57,40 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     } = &facts.source;
     let mut plan = facts.plan(invocation)?;
     image_check::enforce(docker, &plan, |_| true, &invocation.options, CONSOLE).await?;
-    let provide_image = async { image::provide(docker).await };
+    let provide_image = async { image::ensure_exists(docker).await };
     let ((draft, meant), ()) = tokio::try_join!(facts.draft(&mut plan), provide_image)?;
     let moved = facts.commit(&plan, draft, connection).await?;
     // From here on, the user decides what runs.
     connection
-        .note_deploy(&project.name, DeployEvent::Withdrawn)
+        .report_deploy_event(&project.name, DeployEvent::Withdrawn)
         .await;
     // Activate the files that `sidecar up` sent: the labels in the override file refer to them, and
     // plain Compose would not put them in place.
     if let Some(mut sent) = facts.source.sent.clone() {
-        sent.follow(Event::Start, None)?;
+        sent.apply_phase(DeployPhase::Start, None)?;
     }
-    let is_passed = unmanaged::is_passed(target, files, &plan.previous, plan.containers);
+    let is_passed = unmanaged::is_override_passed(target, files, &plan.previous, plan.containers);
     // Read the project as a following `docker compose up` would see it. If Compose fails, the
     // override file counts as unread.
     let seen = compose
         .read(if invocation.files.is_empty() {
-            files.flagged()
+            files.explicit_files()
         } else {
             &invocation.files
         })
         .await
         .ok();
     let seen = seen.as_ref().unwrap_or(project);
-    let displacement = files.displacement(target);
-    let is_read = displacement.is_none() && unmanaged::is_read(seen, &meant);
+    let displacement = files.shadowed_override_warning(target);
+    let is_read = displacement.is_none() && unmanaged::is_override_read(seen, &meant);
     CONSOLE.warn(displacement.clone());
     CONSOLE.warn(unmanaged::unnamed_in_profiles(&plan));
     if compose.hashes_dependencies {
-        foresee_dependents(&mut plan, &meant);
+        plan_dependent_recreations(&mut plan, &meant);
     }
 
     output.table(&report::table(&plan))?;
-    output.lines(&notes::all(&plan, &facts.source.command_line()))?;
+    output.lines(&notes::plan_notes(&plan, &facts.source.command_line()))?;
     for change in &moved {
         output.lines(&home::report(change, &facts.cluster.instances))?;
     }
@@ -106,13 +106,13 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     if is_read || is_passed || unplanned.is_empty() {
         return Ok(Exit::Ok);
     }
-    let (path, services) = (target.path.display(), some_of(unplanned));
+    let (path, services) = (target.path.display(), format_list(unplanned));
     let risk = format!(
         "without {path}, Compose would start {services} on this host too, with separate data"
     );
     // Only warn: a script that passes its files with -f here also passes them to Compose, and this
     // command cannot see that call.
-    if files.selection == Selection::Flags {
+    if files.selection == FileSelection::Flags {
         CONSOLE.warn([Problem::warning("compose", risk)
             .fix(format!("add `-f {path}` to every `docker compose` command"))]);
         return Ok(Exit::Ok);
@@ -125,9 +125,9 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 
 /// Implements `--off`: removes the override file and the stored placement. Needs no agent, which
 /// may already be uninstalled.
-async fn turn_off(source: &Source, output: &mut Output) -> Result<Exit, Error> {
+async fn remove_override(source: &ProjectSource, output: &mut Output) -> Result<Exit, Error> {
     let (project, target) = (&source.project, &source.target);
-    let store = Store::open(&source.docker, &project.name).await;
+    let store = PlacementStore::open(&source.docker, &project.name).await;
     let was_stored = store.as_ref().is_ok_and(|store| !store.is_empty());
     CONSOLE.warn_if_failed(async { store?.clear().await }.await);
     let Some(placement) = &target.previous else {

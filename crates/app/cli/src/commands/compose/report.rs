@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use api::schema::InstanceStatus;
-use compose::{plan::Plan, preparation::Source, programs::Selection};
-use sys::text::some_of;
+use compose::{compose_cli::FileSelection, plan::Plan, preparation::ProjectSource};
+use sys::text::format_list;
 
 use crate::terminal::table::Table;
 
@@ -23,25 +23,27 @@ pub(in crate::commands) fn table(plan: &Plan<'_>) -> Table {
             (false, _) if plan.tools.contains(name.as_str()) => "on demand",
             (false, _) => "",
         };
-        let hosts = plan.elsewhere(name).map(|instance| match &instance.status {
-            _ if instance.down => format!("{} (dead)", instance.hostname),
-            InstanceStatus::Alive => instance.hostname.clone(),
-            status => format!("{} ({})", instance.hostname, status.as_str().to_lowercase()),
-        });
-        let hosts = some_of(BTreeSet::from_iter(hosts));
-        table.row([&*plan.project.qualified(name), role, &hosts]);
+        let hosts = plan
+            .remote_instances(name)
+            .map(|instance| match &instance.status {
+                _ if instance.down => format!("{} (dead)", instance.hostname),
+                InstanceStatus::Alive => instance.hostname.clone(),
+                status => format!("{} ({})", instance.hostname, status.as_str().to_lowercase()),
+            });
+        let hosts = format_list(BTreeSet::from_iter(hosts));
+        table.row([&*plan.project.qualified_name(name), role, &hosts]);
     }
     table
 }
 
 /// Returns the lines that tell the user how to apply the override file.
-pub(super) fn next_steps(plan: &Plan<'_>, source: &Source, is_read: bool) -> Vec<String> {
+pub(super) fn next_steps(plan: &Plan<'_>, source: &ProjectSource, is_read: bool) -> Vec<String> {
     let (target, files) = (&source.target, &source.files);
     let path = target.path.display();
     let mut lines = Vec::new();
     let mut flagged = Vec::new();
     if is_read && !files.has_default_override() {
-        if files.selection == Selection::Flags {
+        if files.selection == FileSelection::Flags {
             flagged = files.with(&target.path);
         }
         lines.push(format!("Wrote {path}. Apply it:"));
@@ -71,13 +73,13 @@ pub(super) fn next_steps(plan: &Plan<'_>, source: &Source, is_read: bool) -> Vec
     lines
 }
 
-pub(super) fn after_removal(source: &Source) -> Vec<String> {
+pub(super) fn after_removal(source: &ProjectSource) -> Vec<String> {
     let (target, files) = (&source.target, &source.files);
     let mut lines = vec![format!("Removed {}.", target.path.display())];
     if files.is_listed(target) {
         lines.push("Remove it from COMPOSE_FILE too.".to_owned());
     }
-    let command = source.compose.command_line(files.flagged());
+    let command = source.compose.command_line(files.explicit_files());
     lines.extend([
         "To take the project off this host, and keep its volumes:".to_owned(),
         format!("  {command} down --remove-orphans"),

@@ -14,7 +14,7 @@ use problem::{Error, Exit};
 
 pub(super) use self::stage::{StageOptions, run_stage};
 use self::{
-    progress::Printer,
+    progress::ProgressPrinter,
     signals::{Interruption, interruptible},
 };
 use super::{compose::ProjectOptions, release_options::ReleaseOptions};
@@ -30,8 +30,10 @@ pub struct Options {
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
-    let (progress, interruption) = (Printer::new(output), Interruption::default());
-    let invocation = options.project.invocation(options.release.typed());
+    let (progress, interruption) = (ProgressPrinter::new(output), Interruption::default());
+    let invocation = options
+        .project
+        .invocation(options.release.to_deploy_options());
     let connection = &options.project.connection;
     let deploy = Box::pin(phases::deploy(
         &invocation,

@@ -8,7 +8,7 @@ use std::{
 use compose::{
     deploy::{
         Changes, DockerEngine, Release, Rollout, Step,
-        effects::{Ending, ONLY_TASK, Progress as _},
+        effects::{ActionOutcome, ONLY_TASK, Progress as _},
         images, inspect, lock, snapshots,
     },
     engine::{self, image},
@@ -18,29 +18,29 @@ use compose::{
     notes,
     options::DeployOptions,
     output::StopFirst,
-    preparation::{Facts, Source},
+    preparation::{PlanInputs, ProjectSource},
 };
 use deploy_state::{DeployGoal, ProjectRevision};
-use multi_host::session::machine::Member as _;
+use multi_host::session::machine::MemberAgent as _;
 use problem::{Error, Exit};
-use sys::text::some_of;
+use sys::text::format_list;
 use tokio::time::sleep;
 
-use super::{progress::Printer, report, signals::Interruption};
+use super::{progress::ProgressPrinter, report, signals::Interruption};
 use crate::{
-    api_client::{address::Connection, agent::Agent, rollout::LocalAgent},
+    api_client::{address::Connection, agent::AgentClient, rollout::RolloutAgent},
     commands::{compose::report as compose_report, home, local_host::CONSOLE, step_log::Outcome},
 };
 
 pub(super) async fn deploy(
     invocation: &Invocation,
     connection: &Connection,
-    progress: &Printer<'_>,
+    progress: &ProgressPrinter<'_>,
     interruption: &Interruption,
 ) -> Result<Exit, Error> {
     let options = &invocation.options;
     let (source, _lock) = lock_project(invocation, progress).await?;
-    let facts = Facts::gather(source, invocation, connection, CONSOLE).await?;
+    let facts = PlanInputs::gather(source, invocation, connection, CONSOLE).await?;
     let (source, stage) = (&facts.source, invocation.stage());
     facts.require_locks()?;
     // Skip the commit if `sidecar up` sent the files: the host's checkout says nothing about them.
@@ -56,7 +56,7 @@ pub(super) async fn deploy(
         if options.dry_run {
             Ok(())
         } else {
-            Ok(image::provide(&source.docker).await?)
+            Ok(image::ensure_exists(&source.docker).await?)
         }
     };
     let ((draft, meant), ()) = tokio::try_join!(facts.draft(&mut plan), provide_image)?;
@@ -69,26 +69,26 @@ pub(super) async fn deploy(
     // warnings.
     if stage.is_none() {
         check_services(&release, options)?;
-        images::provide(&engine, &release, options, progress, CONSOLE).await?;
+        images::build_and_pull(&engine, &release, options, progress, CONSOLE).await?;
         image_check::enforce(&source.docker, &plan, |_| true, options, CONSOLE).await?;
     }
-    let mut changes = inspect::changes(&engine, &release, options).await?;
+    let mut changes = inspect::collect_changes(&engine, &release, options).await?;
     changes
         .outdated
         .extend(stage.iter().flat_map(|stage| stage.restarted.clone()));
     changes.stage = stage.cloned();
     let steps = release.steps(&mut changes);
     if stage.is_none() {
-        announce(&release, &changes, source, invocation, progress);
+        print_plan(&release, &changes, source, invocation, progress);
     }
     if options.dry_run {
-        let built = images::built(&release, options);
-        let pulled = images::pulled(&engine, &release, options).await;
+        let built = images::services_to_build(&release, options);
+        let pulled = images::services_to_pull(&engine, &release, options).await;
         progress.lines(&report::plan(&release, &steps, &built, &pulled));
         return Ok(Exit::Ok);
     }
     if stage.is_none() {
-        for (_, text) in StopFirst::summaries(&release.stops(&steps)) {
+        for (_, text) in StopFirst::summaries(&release.stop_first_services(&steps)) {
             progress.note(&text);
         }
     }
@@ -96,7 +96,7 @@ pub(super) async fn deploy(
         progress.lines(&home::report(&change, &facts.cluster.instances));
     }
     if source.target.previous.is_none() && source.files.needs_flag(&source.target) {
-        progress.lines(&[report::unread_file(&source.target)]);
+        progress.lines(&[report::unread_override_notice(&source.target)]);
     }
 
     let project = &source.project.name;
@@ -114,7 +114,7 @@ pub(super) async fn deploy(
                     project,
                     DeployGoal {
                         revision,
-                        ..release.goal(&steps, &changes, &[])
+                        ..release.desired_state(&steps, &changes, &[])
                     },
                 )
                 .await
@@ -124,8 +124,8 @@ pub(super) async fn deploy(
     let rollout = Rollout {
         release,
         engine: &source.engine(&source.target.path),
-        agent: &LocalAgent {
-            api: &Agent::of(connection)?,
+        agent: &RolloutAgent {
+            api: &AgentClient::from_connection(connection)?,
             hostname: &facts.cluster.hostname,
         },
         progress,
@@ -136,48 +136,48 @@ pub(super) async fn deploy(
     };
     let exit = roll_out(&rollout, &steps, &facts, progress).await?;
     if let Some(commit) = commit.filter(|_| !is_tracked) {
-        connection.note_commit(project, commit.as_deref()).await;
+        connection.report_commit(project, commit.as_deref()).await;
     }
     Ok(exit)
 }
 
-fn announce(
+fn print_plan(
     release: &Release<'_>,
     changes: &Changes,
-    source: &Source,
+    source: &ProjectSource,
     invocation: &Invocation,
-    progress: &Printer<'_>,
+    progress: &ProgressPrinter<'_>,
 ) {
     CONSOLE.warn(notes::deploy_warnings(release, changes));
-    CONSOLE.warn(report::unplaced(
+    CONSOLE.warn(report::unplaced_warning(
         release,
         &source
             .compose
-            .own_command_line("deploy", source.files.flagged()),
+            .sidecar_command_line("deploy", source.files.explicit_files()),
     ));
     if invocation.options.dry_run || !invocation.is_repetition() {
         progress.table(&compose_report::table(release.plan));
-        progress.lines(&notes::all(release.plan, &source.command_line()));
+        progress.lines(&notes::plan_notes(release.plan, &source.command_line()));
     } else {
-        progress.lines(&notes::cautions(release.plan));
+        progress.lines(&notes::recurring_notes(release.plan));
     }
 }
 
 /// Runs the steps, and reports their outcome.
 async fn roll_out(
-    rollout: &Rollout<'_, DockerEngine, LocalAgent<'_>>,
+    rollout: &Rollout<'_, DockerEngine, RolloutAgent<'_>>,
     steps: &[Step<'_>],
-    facts: &Facts,
-    progress: &Printer<'_>,
+    facts: &PlanInputs,
+    progress: &ProgressPrinter<'_>,
 ) -> Result<Exit, Error> {
     let (release, docker) = (&rollout.release, &facts.source.docker);
     let outcome = rollout.run(steps).await;
-    progress.finish(Outcome::of(&outcome));
+    progress.finish(Outcome::from_result(&outcome));
     if !steps.is_empty() {
         // Preserve the containers' images now: the user may run their own build before the next
         // deploy.
-        CONSOLE.warn_if_failed(snapshots::keep_images(docker, &release.project.name).await);
-        CONSOLE.warn_if_failed(snapshots::release_images(docker).await);
+        CONSOLE.warn_if_failed(snapshots::pin_images(docker, &release.project.name).await);
+        CONSOLE.warn_if_failed(snapshots::unpin_images(docker).await);
     }
     let is_whole = rollout.changes.borrow().stage.is_none();
     let Err(error) = outcome else {
@@ -191,7 +191,7 @@ async fn roll_out(
         });
     };
     if let Ok(containers) = engine::containers(docker, &release.project.name).await {
-        CONSOLE.warn(report::direct_callers(release, &containers));
+        CONSOLE.warn(report::direct_callers_warning(release, &containers));
         // A stage does not know what earlier ones have replaced, so `sidecar up` prints its own table.
         if is_whole {
             let instances = rollout
@@ -202,7 +202,7 @@ async fn roll_out(
                 .map(|all| all.instances)
                 .unwrap_or_default();
 
-            progress.table(&report::versions(
+            progress.table(&report::versions_table(
                 release,
                 &containers,
                 &rollout.changes.borrow().outdated,
@@ -211,7 +211,7 @@ async fn roll_out(
         }
     }
     if error.exit == Exit::Unhealthy && is_whole {
-        progress.lines(&[report::UP_INSTALLS_IT.to_owned()]);
+        progress.lines(&[report::PLAIN_UP_WARNING.to_owned()]);
     }
     Err(error)
 }
@@ -219,13 +219,16 @@ async fn roll_out(
 /// Rejects removing a service's last instance without `--remove-orphans`, and recreating a service
 /// that this host does not run.
 fn check_services(release: &Release<'_>, options: &DeployOptions) -> Result<(), Error> {
-    let abandoned = release.abandoned();
+    let abandoned = release.abandoned_services();
     if !abandoned.is_empty() && !options.remove_orphans {
-        return Err(Error::new(Exit::No, report::abandonment(&abandoned)));
+        return Err(Error::new(
+            Exit::No,
+            report::last_instance_error(&abandoned),
+        ));
     }
     let (local, mut named) = (&release.plan.local, options.recreate.iter());
     if let Some(name) = named.find(|name| !local.contains(name.as_str())) {
-        let local = some_of(local);
+        let local = format_list(local);
         return Err(Error::usage(format!(
             "cannot recreate {name:?}: this host runs only {local}"
         )));
@@ -236,14 +239,14 @@ fn check_services(release: &Release<'_>, options: &DeployOptions) -> Result<(), 
 /// Reads the project once no other deploy of it runs on this host.
 async fn lock_project(
     invocation: &Invocation,
-    progress: &Printer<'_>,
-) -> Result<(Source, Option<UnixDatagram>), Error> {
-    let source = Source::find(invocation).await?;
-    let name = lock::name("deploy", &source.project.name);
+    progress: &ProgressPrinter<'_>,
+) -> Result<(ProjectSource, Option<UnixDatagram>), Error> {
+    let source = ProjectSource::find(invocation).await?;
+    let name = lock::lock_name("deploy", &source.project.name);
     if invocation.options.dry_run {
         return Ok((source, None));
     }
-    if let Ok(lock) = lock::try_take(&name) {
+    if let Ok(lock) = lock::try_lock(&name) {
         return Ok((source, lock));
     }
     progress.begin(
@@ -256,12 +259,12 @@ async fn lock_project(
         &format!("to find its process, run `ss -xp | grep {name}`"),
     );
     let lock = loop {
-        sleep(lock::INTERVAL).await;
-        if let Ok(lock) = lock::try_take(&name) {
+        sleep(lock::RETRY_INTERVAL).await;
+        if let Ok(lock) = lock::try_lock(&name) {
             break lock;
         }
     };
-    progress.end(ONLY_TASK, Ending::Done);
+    progress.end(ONLY_TASK, ActionOutcome::Done);
     // Read the project again: the other deploy has rewritten the override file.
-    Ok((Source::find(invocation).await?, lock))
+    Ok((ProjectSource::find(invocation).await?, lock))
 }

@@ -6,8 +6,8 @@
 use std::{cell::RefCell, convert::Infallible, time::Duration};
 
 use compose::{
-    deploy::effects::{Ending, Progress},
-    output::{self, Sign, WARNING},
+    deploy::effects::{ActionOutcome, Progress},
+    output::{self, StepStatus, WARNING},
 };
 use tokio::time::{Instant, sleep};
 
@@ -23,12 +23,12 @@ use crate::{
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// For non-interactive output: the time after which a running action gets a progress line, and the
 /// minimum interval between such lines.
-const REMINDER_AFTER: Duration = Duration::from_secs(8);
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(8);
 
-pub(crate) struct Printer<'a> {
+pub(crate) struct ProgressPrinter<'a> {
     output: RefCell<&'a mut Output>,
     /// The step log; `None` if `sidecar up` reads the lines and keeps the log itself.
-    log: Option<step_log::Open>,
+    log: Option<step_log::LogGuard>,
     is_live: bool,
     /// The running actions, oldest first.
     actions: RefCell<Vec<Action>>,
@@ -45,9 +45,9 @@ struct Action {
     reminder: (String, Instant),
 }
 
-impl Progress for Printer<'_> {
+impl Progress for ProgressPrinter<'_> {
     fn begin(&self, task: usize, subject: &str, action: &str) {
-        self.end(task, Ending::Done);
+        self.end(task, ActionOutcome::Done);
         self.actions.borrow_mut().push(Action {
             task,
             text: format!("{subject}: {action}"),
@@ -68,7 +68,7 @@ impl Progress for Printer<'_> {
         }
     }
 
-    fn end(&self, task: usize, ending: Ending<'_>) {
+    fn end(&self, task: usize, ending: ActionOutcome<'_>) {
         let Some(action) = self
             .actions
             .borrow_mut()
@@ -78,13 +78,14 @@ impl Progress for Printer<'_> {
             return;
         };
         let (sign, text) = match ending {
-            Ending::Done => (Sign::Done, action.text),
-            Ending::Failed => (Sign::Failed, action.text),
-            Ending::Inconclusive(reason) => {
-                (Sign::Inconclusive, format!("{}: {reason}", action.text))
-            }
+            ActionOutcome::Done => (StepStatus::Done, action.text),
+            ActionOutcome::Failed => (StepStatus::Failed, action.text),
+            ActionOutcome::Inconclusive(reason) => (
+                StepStatus::Inconclusive,
+                format!("{}: {reason}", action.text),
+            ),
         };
-        self.print(&output::step(sign, action.began.elapsed(), &text));
+        self.print(&output::format_step(sign, action.began.elapsed(), &text));
     }
 
     fn warn(&self, text: &str) {
@@ -92,7 +93,7 @@ impl Progress for Printer<'_> {
     }
 
     fn note(&self, text: &str) {
-        self.print(&output::note(text));
+        self.print(&output::format_note(text));
     }
 
     fn show_log(&self, container: &str, lines: &[String]) {
@@ -102,7 +103,7 @@ impl Progress for Printer<'_> {
     }
 }
 
-impl<'a> Printer<'a> {
+impl<'a> ProgressPrinter<'a> {
     pub(super) fn new(output: &'a mut Output) -> Self {
         let is_live = output.can_redraw();
         Self {
@@ -125,7 +126,7 @@ impl<'a> Printer<'a> {
     pub(super) fn finish(&self, outcome: Outcome) {
         let tasks = Vec::from_iter(self.actions.borrow().iter().map(|action| action.task));
         for task in tasks {
-            self.end(task, Ending::Failed);
+            self.end(task, ActionOutcome::Failed);
         }
         if let Some(log) = &self.log {
             log.close(outcome);
@@ -154,14 +155,18 @@ impl<'a> Printer<'a> {
         let interval = if self.is_live {
             Duration::ZERO
         } else {
-            REMINDER_AFTER
+            PROGRESS_LINE_INTERVAL
         };
         loop {
             sleep(REFRESH_INTERVAL).await;
             for action in self.actions.borrow_mut().iter_mut() {
                 let text = action.with_detail();
                 if action.reminder.0 != text && action.reminder.1.elapsed() >= interval {
-                    self.print(&output::step(Sign::Running, action.began.elapsed(), &text));
+                    self.print(&output::format_step(
+                        StepStatus::Running,
+                        action.began.elapsed(),
+                        &text,
+                    ));
                     action.reminder = (text, Instant::now());
                 }
             }

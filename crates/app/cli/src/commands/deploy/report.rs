@@ -4,25 +4,28 @@ use std::{collections::BTreeSet, time::Duration};
 
 use api::schema::Instance;
 use compose::{
+    compose_cli::OverrideFile,
     deploy::{Release, Replacement, Step, Strategy, release::services_of},
-    programs::OverrideFile,
     project::LocalContainer,
 };
 use problem::Problem;
-use sys::text::{counted, some_of};
+use sys::text::{format_list, pluralize};
 
 use crate::terminal::{table::Table, text::printable_message};
 
 /// Warning after a failed deploy: the files and built images are those of the failed version,
 /// whichever containers are running.
-pub(super) const UP_INSTALLS_IT: &str =
+pub(super) const PLAIN_UP_WARNING: &str =
     "Do not run a plain `docker compose up` now: it would install the failed version.";
 
 /// Returns a warning about services that no host runs. `command` is the current command with its
 /// flags.
-pub(super) fn unplaced(release: &Release<'_>, command: &str) -> Option<Problem> {
+pub(super) fn unplaced_warning(release: &Release<'_>, command: &str) -> Option<Problem> {
     let unplaced = Some(release.plan.unplaced()).filter(|names| !names.is_empty())?;
-    let problem = Problem::warning("compose", format!("no host runs {}", some_of(&unplaced)));
+    let problem = Problem::warning(
+        "compose",
+        format!("no host runs {}", format_list(&unplaced)),
+    );
     let all: Vec<_> = release
         .plan
         .placement
@@ -40,8 +43,8 @@ pub(super) fn unplaced(release: &Release<'_>, command: &str) -> Option<Problem> 
 
 /// Returns the error for a deploy that would remove `services` from their last host. `up api`
 /// leaves the other services alone, so a user may expect the same of `deploy api`.
-pub(super) fn abandonment(services: &[&str]) -> Problem {
-    let names = some_of(services);
+pub(super) fn last_instance_error(services: &[&str]) -> Problem {
+    let names = format_list(services);
     Problem::failed(
         "compose",
         format!("this would remove {names}, which no other host runs; nothing was changed"),
@@ -53,7 +56,7 @@ pub(super) fn abandonment(services: &[&str]) -> Problem {
     )
 }
 
-pub(super) fn unread_file(target: &OverrideFile) -> String {
+pub(super) fn unread_override_notice(target: &OverrideFile) -> String {
     printable_message(&format!(
         "Wrote {}. A plain `docker compose up` does not read it, and would start all services on \
          this host.",
@@ -98,7 +101,7 @@ pub(super) fn plan(
             }
             Step::Remove { service, kept: 0 } => format!("remove {service}"),
             Step::Remove { service, kept } => {
-                format!("scale {service} down to {}", counted(kept, "container"))
+                format!("scale {service} down to {}", pluralize(kept, "container"))
             }
         }
     }));
@@ -146,7 +149,7 @@ pub(super) fn summary(release: &Release<'_>, steps: &[Step<'_>], time: Duration)
 
 /// After a failed deploy, warns about containers started by plain Compose that remain beside new
 /// ones. They connect directly instead of through stand-ins.
-pub(super) fn direct_callers(
+pub(super) fn direct_callers_warning(
     release: &Release<'_>,
     containers: &[LocalContainer],
 ) -> Option<Problem> {
@@ -171,7 +174,7 @@ pub(super) fn direct_callers(
 }
 
 /// Builds the table shown after a failed deploy, with the version of each local service.
-pub(super) fn versions(
+pub(super) fn versions_table(
     release: &Release<'_>,
     containers: &[LocalContainer],
     outdated: &BTreeSet<String>,
@@ -211,7 +214,7 @@ pub(super) fn versions(
         elsewhere.extend(
             others.map(|other| format!("{} {}", other.hostname, short_image(&other.image))),
         );
-        table.row([qualified, some_of(here), some_of(elsewhere)]);
+        table.row([qualified, format_list(here), format_list(elsewhere)]);
     }
     table
 }

@@ -7,7 +7,7 @@ use futures_util::future::LocalBoxFuture;
 use problem::{Error, Exit};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::progress::Printer;
+use super::progress::ProgressPrinter;
 use crate::commands::step_log::Outcome;
 
 /// The state that determines the effect of Ctrl-C or SIGTERM.
@@ -25,7 +25,7 @@ pub(super) struct Interruption {
 
 pub(super) async fn interruptible(
     mut deploy: LocalBoxFuture<'_, Result<Exit, Error>>,
-    progress: &Printer<'_>,
+    progress: &ProgressPrinter<'_>,
     interruption: &Interruption,
 ) -> Result<Exit, Error> {
     let listen = |kind| {
@@ -56,6 +56,6 @@ pub(super) async fn interruptible(
         }
         interruption.is_requested.set(true);
     };
-    progress.finish(Outcome::of(&outcome));
+    progress.finish(Outcome::from_result(&outcome));
     outcome
 }

@@ -6,14 +6,14 @@ use std::{cell::RefCell, io, path::PathBuf, rc::Rc};
 use clap::Args;
 use compose::invocation::{Invocation, Requested};
 use multi_host::{
-    session::{PartRequest, preflight},
+    session::{ChildRequest, preflight},
     transport::Frame,
 };
 use problem::{Error, Exit};
 
 use super::{
     phases,
-    progress::Printer,
+    progress::ProgressPrinter,
     signals::{Interruption, interruptible},
 };
 use crate::{api_client::address::Connection, commands::local_host::CONSOLE, terminal::Output};
@@ -26,14 +26,14 @@ pub struct StageOptions {
 }
 
 pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, Error> {
-    let PartRequest {
+    let ChildRequest {
         request,
         answers,
         has_terminal,
     } = Frame::read(&mut io::stdin())?.message()?;
     let answers = Rc::new(RefCell::new(answers));
     let mut output = Output::stderr();
-    let progress = Printer::for_up(&mut output, has_terminal);
+    let progress = ProgressPrinter::for_up(&mut output, has_terminal);
     let interruption = Interruption {
         is_remote: true,
         ..Interruption::default()
@@ -58,15 +58,15 @@ pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, 
     let answer = match interruptible(Box::pin(task), &progress, &interruption).await {
         // The preflight checks have already written their responses.
         Ok(Exit::Ok) if args.scratch.is_some() => return Ok(Exit::Ok),
-        Ok(Exit::Ok) => Frame::of(&*answers.borrow()),
-        Ok(exit) => Frame::of_error(
+        Ok(Exit::Ok) => Frame::from_message(&*answers.borrow()),
+        Ok(exit) => Frame::from_error(
             &Error::msg(
                 "not every host confirmed that it routes to the new containers; run `sidecar \
                  status` on a server to find the hosts that do not respond",
             )
             .with_exit(exit),
         ),
-        Err(error) => Frame::of_error(&error),
+        Err(error) => Frame::from_error(&error),
     };
     // Ignore errors: the session may have closed.
     let _ = answer.write(&mut io::stdout());

@@ -4,19 +4,19 @@
 use std::net::SocketAddr;
 
 use api::{
-    explain::refused_clients,
+    explain::rejected_clients_warning,
     schema::{GuestPort, GuestStatus, Local, Overview, PlaneKind, PortState},
 };
 use cluster_state::status::ReachabilityState;
 use discovery::SourceName;
-use keys::trust::to_seconds;
-use net::port_trouble::AgentPort;
+use keys::trust::truncate_to_seconds;
+use net::agent_port::AgentPort;
 use problem::{Exit, Finding, Problem, Severity};
-use sys::text::counted;
+use sys::text::pluralize;
 
-use super::{join_line::NEW_LINE, taken_ports};
+use super::{join_line::JOIN_TOKEN_COMMAND, taken_ports};
 use crate::{
-    api_client::{address::Place, agent::Agent, settings::Settings},
+    api_client::{address::AgentEndpoint, agent::AgentClient, settings::AgentSettings},
     commands::status,
 };
 
@@ -26,16 +26,16 @@ const REFUSING_PORTS_MAX: usize = 8;
 /// The API responses of a running agent; all are empty if it rejects the requests.
 #[derive(Debug, Default)]
 #[cfg_attr(not(target_os = "linux"), expect(dead_code))]
-pub(super) struct Running {
+pub(super) struct RunningAgent {
     pub(super) overview: Overview,
     pub(super) local: Local,
     /// The agent's settings; `None` for an older agent, which does not publish them.
-    pub(super) settings: Option<Settings>,
+    pub(super) settings: Option<AgentSettings>,
 }
 
 /// Returns the findings, and the agent's API responses if one is running.
-pub(super) async fn look(agent: &Agent) -> (Vec<Finding>, Option<Running>) {
-    let documents = tokio::try_join!(agent.overview(), agent.probed());
+pub(super) async fn diagnose(agent: &AgentClient) -> (Vec<Finding>, Option<RunningAgent>) {
+    let documents = tokio::try_join!(agent.overview(), agent.probed_local_status());
     let (overview, local): (Overview, Local) = match documents {
         Ok(documents) => documents,
         Err(failure) => {
@@ -43,31 +43,31 @@ pub(super) async fn look(agent: &Agent) -> (Vec<Finding>, Option<Running>) {
             let has_answered = match failure.exit {
                 Exit::Unreachable => false,
                 Exit::Refused => true,
-                _ => !is_other_program(&agent.place),
+                _ => !is_other_program(&agent.endpoint),
             };
             let finding = Finding::from(*failure.problem);
-            return (vec![finding], has_answered.then(Running::default));
+            return (vec![finding], has_answered.then(RunningAgent::default));
         }
     };
-    let is_here = agent.place.is_this_host();
+    let is_here = agent.endpoint.is_this_host();
     let mut problems = problems(&overview, &local);
     if let Some(guest) = &overview.guest {
-        let findings = of_guest(&overview.hostname, guest, problems);
+        let findings = guest_findings(&overview.hostname, guest, problems);
         let settings = None;
         return (
             findings,
-            Some(Running {
+            Some(RunningAgent {
                 overview,
                 local,
                 settings,
             }),
         );
     }
-    problems.extend(refusals(agent).await);
-    problems.extend(status::referral(agent).await);
+    problems.extend(rejected_client_warnings(agent).await);
+    problems.extend(status::cluster_warning(agent).await);
     if is_here {
         taken_ports::name_owners(agent, &mut problems).await;
-        problems.extend((overview.status.encrypted == Some(false)).then(plain_text));
+        problems.extend((overview.status.encrypted == Some(false)).then(plain_text_warning));
     }
     let has_failed = |step: &str| {
         let mut failures = problems
@@ -81,14 +81,14 @@ pub(super) async fn look(agent: &Agent) -> (Vec<Finding>, Option<Running>) {
         .status
         .problems
         .into_iter()
-        .flat_map(|_| facts(&overview, &local));
+        .flat_map(|_| ok_lines(&overview, &local));
     let facts = facts.filter(|(step, _)| !has_failed(step));
     findings.extend(facts.map(|(step, what)| Finding::ok(step, what)));
     findings.extend(problems.into_iter().map(Finding::from));
-    let settings = Settings::of(agent).await;
+    let settings = AgentSettings::fetch(agent).await;
     (
         findings,
-        Some(Running {
+        Some(RunningAgent {
             overview,
             local,
             settings,
@@ -98,7 +98,7 @@ pub(super) async fn look(agent: &Agent) -> (Vec<Finding>, Option<Running>) {
 
 /// Returns warnings about the clients that private services have rejected. The agent does not
 /// register these as problems, as a rejection may be just what the operator wants.
-async fn refusals(agent: &Agent) -> Vec<Problem> {
+async fn rejected_client_warnings(agent: &AgentClient) -> Vec<Problem> {
     // A host without the built-in proxy has no proxy status.
     let proxy = agent.proxy().await.unwrap_or_default();
     let mut ports = proxy.ports.iter().chain(&proxy.udp_ports);
@@ -107,13 +107,13 @@ async fn refusals(agent: &Agent) -> Vec<Problem> {
     }
     let all = agent.routes().await.unwrap_or_default();
     let routes = all.routes.iter().chain(&all.udp_routes);
-    let warnings = routes.filter_map(|route| refused_clients(route, &proxy));
+    let warnings = routes.filter_map(|route| rejected_clients_warning(route, &proxy));
     warnings.take(REFUSING_PORTS_MAX).collect()
 }
 
 /// Returns the findings of `sidecar connect`: its member, its problems, and its ports.
-fn of_guest(name: &str, guest: &GuestStatus, problems: Vec<Problem>) -> Vec<Finding> {
-    let until = to_seconds(guest.until);
+fn guest_findings(name: &str, guest: &GuestStatus, problems: Vec<Problem>) -> Vec<Finding> {
+    let until = truncate_to_seconds(guest.until);
     let link = match &guest.member {
         Some(member) => Finding::ok(
             "guest",
@@ -168,7 +168,7 @@ fn problems(overview: &Overview, local: &Local) -> Vec<Problem> {
 }
 
 /// Whether a program of this host other than an agent listens at the address of the API.
-fn is_other_program(place: &Place) -> bool {
+fn is_other_program(place: &AgentEndpoint) -> bool {
     let Ok(ip) = place.address.host.parse() else {
         return false;
     };
@@ -179,14 +179,14 @@ fn is_other_program(place: &Place) -> bool {
         .is_some_and(|owner| !owner.name.starts_with("sidecar"))
 }
 
-fn plain_text() -> Problem {
+fn plain_text_warning() -> Problem {
     Problem::warning("keys", "gossip is in plain text")
         .because("every host that reaches the gossip port can join and take over services, and there are no tunnels")
-        .run(NEW_LINE)
+        .run(JOIN_TOKEN_COMMAND)
 }
 
-fn readiness(agent: &Agent, overview: &Overview) -> Finding {
-    let (host, place) = (&overview.hostname, &agent.place);
+fn readiness(agent: &AgentClient, overview: &Overview) -> Finding {
+    let (host, place) = (&overview.hostname, &agent.endpoint);
     let version = match overview.agent_version.as_str() {
         // Releases up to 0.3.0 all report version 0.1.0.
         "0.1.0" => "0.3.0 or older",
@@ -206,7 +206,7 @@ fn readiness(agent: &Agent, overview: &Overview) -> Finding {
 }
 
 /// Returns the OK line of each component, to be shown if that component has no failure.
-fn facts<'a>(overview: &'a Overview, local: &'a Local) -> Vec<(&'a str, String)> {
+fn ok_lines<'a>(overview: &'a Overview, local: &'a Local) -> Vec<(&'a str, String)> {
     let mut facts = vec![(
         "clock",
         "this host's clock agrees with the cluster".to_owned(),
@@ -230,12 +230,12 @@ fn facts<'a>(overview: &'a Overview, local: &'a Local) -> Vec<(&'a str, String)>
             cluster
                 .seeds
                 .is_empty()
-                .then(|| ("seeds", super::seeds::NONE.to_owned())),
+                .then(|| ("seeds", super::seeds::NO_SEEDS_TEXT.to_owned())),
         );
     }
     for (name, source) in &local.sources {
-        let step = SourceName::from_name(name).map_or(name.as_str(), |source| source.part());
-        let instances = counted(source.instances, "instance");
+        let step = SourceName::from_name(name).map_or(name.as_str(), |source| source.component());
+        let instances = pluralize(source.instances, "instance");
         facts.push((step, format!("{} ({instances})", source.describe(name))));
     }
     let plane = &overview.proxy.plane;

@@ -5,8 +5,8 @@ use config::Config;
 use problem::Problem;
 
 /// Returns `None` unless the agent is known to have its own network namespace.
-pub(super) fn look(config: &Config, is_elsewhere: bool) -> Option<Problem> {
-    if !is_elsewhere && !is_own_network_of_container() {
+pub(super) fn diagnose(config: &Config, is_elsewhere: bool) -> Option<Problem> {
+    if !is_elsewhere && !is_in_container_netns() {
         return None;
     }
     let problem = Problem::failed("network", "the agent does not use the host network")
@@ -16,7 +16,7 @@ pub(super) fn look(config: &Config, is_elsewhere: bool) -> Option<Problem> {
             "its container was started without --network host, and it advertises the container's address",
         ),
         // Only warn: published ports may make the agent reachable.
-        Some(ip) => problem.demoted().because(format!(
+        Some(ip) => problem.into_warning().because(format!(
             "its container was started without --network host; other hosts reach it at {ip} only if the \
              gossip port is published, and programs on this host cannot reach services through it"
         )),
@@ -24,7 +24,7 @@ pub(super) fn look(config: &Config, is_elsewhere: bool) -> Option<Problem> {
 }
 
 /// Returns whether this process runs in a container with its own network namespace.
-fn is_own_network_of_container() -> bool {
+fn is_in_container_netns() -> bool {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     is_named_by_engine(&sys::hostname(), &mounts)
 }
@@ -33,7 +33,8 @@ fn is_own_network_of_container() -> bool {
 /// with `--network host`, which keeps the name of the host.
 fn is_named_by_engine(hostname: &str, mounts: &str) -> bool {
     hostname.len() == 12
-        && sys::process::container::id_in(mounts).is_some_and(|id| id.starts_with(hostname))
+        && sys::process::container::id_from_mountinfo(mounts)
+            .is_some_and(|id| id.starts_with(hostname))
 }
 
 #[cfg(test)]

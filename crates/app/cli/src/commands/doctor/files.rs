@@ -5,11 +5,11 @@ use std::{os::unix::fs::PermissionsExt as _, path::Path};
 
 use config::{Config, service::PART};
 use keys::key_file::{self, GossipKeys};
-use problem::{Finding, Problem, shell_word};
+use problem::{Finding, Problem, shell_quote};
 
 use crate::packaged::SETTINGS_FILE;
 
-pub(super) async fn look(config: &Config, is_running: bool) -> Vec<Finding> {
+pub(super) async fn diagnose(config: &Config, is_running: bool) -> Vec<Finding> {
     let mut findings = Vec::new();
     if let GossipKeys::File(path) = &config.gossip_security.keys {
         findings.push(keys(path, is_running).await.unwrap_or_else(Finding::from));
@@ -31,7 +31,7 @@ async fn keys(path: &Path, is_running: bool) -> Result<Finding, Problem> {
 /// Warns if the settings file, which may hold the join line, is more permissive than the packaged
 /// mode 600.
 fn settings(path: &Path) -> Option<Problem> {
-    too_open(PART, path, !0o600).map(Problem::demoted)
+    too_open(PART, path, !0o600).map(Problem::into_warning)
 }
 
 /// Reports a file that has one of these permissions.
@@ -41,7 +41,7 @@ fn too_open(part: &str, path: &Path, permissions: u32) -> Option<Problem> {
     (mode & permissions != 0).then(|| {
         Problem::failed(part, format!("the mode of {path} is not 600"))
             .because(format!("it is {mode:03o}, and the file may hold secrets"))
-            .run(format!("sudo chmod 600 {}", shell_word(&path)))
+            .run(format!("sudo chmod 600 {}", shell_quote(&path)))
     })
 }
 

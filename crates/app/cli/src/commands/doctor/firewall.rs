@@ -16,7 +16,7 @@ use config::Config;
 use discovery::docker::{BridgeNetworks, bridge_networks};
 use net::{
     half_open,
-    interfaces::{Interface, Reach, interfaces, reach},
+    interfaces::{Interface, Reachability, interfaces, reachability},
     linux::{
         bridge_client::BridgeClient,
         netlink::IPV4,
@@ -27,16 +27,16 @@ use net::{
     },
     resolver::Resolver,
 };
-use problem::{Finding, Problem, shell_word};
+use problem::{Finding, Problem, shell_quote};
 
-use super::agent::Running;
-use crate::api_client::agent::Agent;
+use super::agent::RunningAgent;
+use crate::api_client::agent::AgentClient;
 
 /// Timeout for requests to the Docker daemon.
-const ENGINE_WITHIN: Duration = Duration::from_secs(3);
+const DOCKER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a connection. A bridge without containers drops packets until its first port is up,
 /// and Linux retransmits after 1 s and 3 s.
-const CONNECT_WITHIN: Duration = Duration::from_secs(4);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum numbers of tested networks and service ports.
 const NETWORKS_MAX: usize = 16;
 const PORTS_MAX: usize = 16;
@@ -50,11 +50,15 @@ const BRIDGE_PREFIX: &str = "br-";
 /// Name prefix of Podman's bridges.
 const PODMAN_PREFIX: &str = "podman";
 /// Name prefix of the agent's own nftables tables.
-const OWN_TABLES: &str = "sidecar_";
+const OWN_TABLE_PREFIX: &str = "sidecar_";
 
 /// Tests whether containers can reach the service ports. Returns `None` if there is nothing to
 /// test, or this process lacks the privileges.
-pub(super) async fn look(config: &Config, agent: &Agent, running: &Running) -> Option<Finding> {
+pub(super) async fn diagnose(
+    config: &Config,
+    agent: &AgentClient,
+    running: &RunningAgent,
+) -> Option<Finding> {
     let bind_ip = running.overview.proxy.bind_ip?.to_string();
     let bind_ip: Ipv4Addr = bind_ip.parse().ok()?;
     let kernel = running.local.kernel.as_ref();
@@ -68,16 +72,16 @@ pub(super) async fn look(config: &Config, agent: &Agent, running: &Running) -> O
     let ports = routes.map(|route| route.service_port);
     let ports = ports.filter(|port| !is_direct(*port)).take(PORTS_MAX);
     let ports: Vec<SocketAddr> = ports.map(|port| (bind_ip, port).into()).collect();
-    let open = half_open::test_all(&ports, CONNECT_WITHIN).await;
+    let open = half_open::probe_all(&ports, CONNECT_TIMEOUT).await;
     if open.is_empty() || bind_ip.is_loopback() {
         return None;
     }
-    let networks = bridge_networks(&config.docker, &Resolver::default(), ENGINE_WITHIN).await;
+    let networks = bridge_networks(&config.docker, &Resolver::default(), DOCKER_TIMEOUT).await;
     let all = interfaces();
     let clients = clients(&networks.ok()?, &all);
     let tests = clients.into_iter().map(|(subnet, client)| {
         let (open, bridge) = (open.clone(), client.bridge);
-        let test = sys::task::spawn_blocking(move || client.test(open, CONNECT_WITHIN));
+        let test = sys::task::spawn_blocking(move || client.probe(open, CONNECT_TIMEOUT));
         (subnet, bridge, test)
     });
     let tests: Vec<_> = tests.collect();
@@ -105,10 +109,10 @@ pub(super) async fn look(config: &Config, agent: &Agent, running: &Running) -> O
         "containers in {} cannot connect to services at {bind_ip}",
         dropped.join(", ")
     );
-    let rule = rule(
+    let rule = allow_commands(
         &input_chains(),
         is_ufw_enabled(),
-        &patterns(&bridges),
+        &bridge_patterns(&bridges),
         bind_ip,
     );
     let problem = Problem::warning("firewall", what).run(rule);
@@ -129,7 +133,9 @@ fn clients(networks: &BridgeNetworks, all: &[Interface]) -> Vec<(String, BridgeC
         // Skip bridges with a physical interface: they lead to other hosts, whose addresses are
         // unknown.
         let mut bridges = all.iter().filter(|bridge| {
-            bridge.kind == BRIDGE && bridge.is_up && reach(bridge, all) == Reach::Inside
+            bridge.kind == BRIDGE
+                && bridge.is_up
+                && reachability(bridge, all) == Reachability::HostOnly
         });
         let (bridge, gateway) = bridges.find_map(|bridge| {
             let gateway = bridge.addresses.iter().find_map(in_subnet)?;
@@ -182,7 +188,7 @@ fn input_chain(chain: &BaseChain<'_>) -> Option<InputChain> {
         _ => return None,
     };
     let filters_input = chain.chain_type == "filter" && chain.hook == LOCAL_IN;
-    (filters_input && !chain.table.starts_with(OWN_TABLES)).then(|| InputChain {
+    (filters_input && !chain.table.starts_with(OWN_TABLE_PREFIX)).then(|| InputChain {
         family,
         table: chain.table.to_owned(),
         name: chain.name.to_owned(),
@@ -191,7 +197,7 @@ fn input_chain(chain: &BaseChain<'_>) -> Option<InputChain> {
 
 /// Returns whether this host has a bridge and filters incoming packets, as far as this user can
 /// tell.
-pub(in crate::commands) fn is_possible() -> bool {
+pub(in crate::commands) fn may_block_containers() -> bool {
     let has_bridge = interfaces()
         .iter()
         .any(|interface| interface.kind == BRIDGE);
@@ -205,7 +211,7 @@ fn is_ufw_enabled() -> bool {
 
 /// Returns name patterns for these bridges and for those that their container engine will create. A
 /// trailing `*` is a wildcard.
-fn patterns(bridges: &[&str]) -> Vec<String> {
+fn bridge_patterns(bridges: &[&str]) -> Vec<String> {
     let mut patterns = BTreeSet::new();
     for bridge in bridges {
         if bridge.starts_with(PODMAN_PREFIX) {
@@ -220,14 +226,19 @@ fn patterns(bridges: &[&str]) -> Vec<String> {
     patterns.into_iter().collect()
 }
 
-/// Returns the commands that accept packets from the interfaces of these [`patterns`] to the address. A packet has to pass
+/// Returns the commands that accept packets from the interfaces of these [`bridge_patterns`] to the address. A packet has to pass
 /// all chains.
-fn rule(chains: &[InputChain], is_ufw: bool, patterns: &[String], to: Ipv4Addr) -> String {
+fn allow_commands(
+    chains: &[InputChain],
+    is_ufw: bool,
+    patterns: &[String],
+    to: Ipv4Addr,
+) -> String {
     let mut commands = Vec::new();
     // If nf_tables has no chains, assume legacy iptables.
     let has_iptables = chains.is_empty() || chains.iter().any(InputChain::is_of_iptables);
     for pattern in patterns {
-        let name = shell_word(&pattern.replace('*', "+"));
+        let name = shell_quote(&pattern.replace('*', "+"));
         if is_ufw {
             commands.push(format!("sudo ufw allow in on {name} to {to}"));
         } else if has_iptables {
@@ -247,7 +258,7 @@ fn rule(chains: &[InputChain], is_ufw: bool, patterns: &[String], to: Ipv4Addr) 
             let rule = format!(
                 "insert rule {family} {table} {name} iifname {pattern:?} ip daddr {to} accept"
             );
-            commands.push(format!("sudo nft {}", shell_word(&rule)));
+            commands.push(format!("sudo nft {}", shell_quote(&rule)));
         }
     }
     commands.join(" && ")
@@ -269,7 +280,7 @@ mod tests {
     fn rule_matches_the_active_firewalls() {
         let iptables = || chain("ip", "filter", "INPUT");
         let native = || chain("inet", "filter", "input");
-        let patterns = patterns(&["docker0"]);
+        let patterns = bridge_patterns(&["docker0"]);
         let by_iptables = "sudo iptables -I INPUT -i br-+ -d 192.168.168.168 -j ACCEPT && \
                            sudo iptables -I INPUT -i docker0 -d 192.168.168.168 -j ACCEPT";
         let by_ufw = "sudo ufw allow in on br-+ to 192.168.168.168 && sudo ufw allow in on docker0 to 192.168.168.168";
@@ -284,14 +295,21 @@ mod tests {
             (vec![iptables(), native()], false, &both),
         ] {
             let to = Ipv4Addr::new(192, 168, 168, 168);
-            assert_eq!(rule(&chains, is_ufw, &patterns, to), expected, "{chains:?}");
+            assert_eq!(
+                allow_commands(&chains, is_ufw, &patterns, to),
+                expected,
+                "{chains:?}"
+            );
         }
     }
 
     #[test]
     fn patterns_cover_later_networks_and_bridges_with_other_names() {
-        assert_eq!(patterns(&["br-0a1b", "apps"]), ["apps", "br-*", "docker0"]);
-        assert_eq!(patterns(&["podman0", "podman1"]), ["podman*"]);
+        assert_eq!(
+            bridge_patterns(&["br-0a1b", "apps"]),
+            ["apps", "br-*", "docker0"]
+        );
+        assert_eq!(bridge_patterns(&["podman0", "podman1"]), ["podman*"]);
     }
 
     #[test]

@@ -8,38 +8,39 @@ use std::{fs, net::IpAddr, time::Duration};
 
 use config::{Config, environment};
 use discovery::docker::{ClientContainer, Gateway, client_containers};
-use drivers::kinds::Kind;
-use problem::{Finding, Mark, Problem, shell_word};
+use drivers::kinds::DataPlaneKind;
+use problem::{Finding, Mark, Problem, shell_quote};
 
-use crate::api_client::{agent::Agent, settings::Settings};
+use crate::api_client::{agent::AgentClient, settings::AgentSettings};
 
 /// Timeout for requests to the Docker daemon.
-const ENGINE_WITHIN: Duration = Duration::from_secs(2);
+const DOCKER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of containers with a warning, and of networks in a message.
 const LISTED_MAX: usize = 8;
 /// The Docker network that the suggested fix creates.
 const NETWORK: &str = "sidecar-services";
 
 /// Returns the gateway warnings for this host, using the local agent's settings.
-pub(in crate::commands) async fn warnings(agent: &Agent) -> Vec<Finding> {
-    let settings = Settings::of(agent).await;
+pub(in crate::commands) async fn warnings(agent: &AgentClient) -> Vec<Finding> {
+    let settings = AgentSettings::fetch(agent).await;
     let Some(config) = settings.and_then(|settings| settings.config(&environment()).ok()) else {
         return Vec::new();
     };
-    let mut findings = look(&config).await;
+    let mut findings = diagnose(&config).await;
     findings.retain(|finding| finding.state != Mark::Ok);
     findings
 }
 
-pub(super) async fn look(config: &Config) -> Vec<Finding> {
+pub(super) async fn diagnose(config: &Config) -> Vec<Finding> {
     let bind_ip = config.bind_ip;
-    if config.proxy == Kind::None || bind_ip.is_loopback() || bind_ip.is_unspecified() {
+    if config.proxy == DataPlaneKind::None || bind_ip.is_loopback() || bind_ip.is_unspecified() {
         return Vec::new();
     }
-    let clients = client_containers(&config.docker, bind_ip, Gateway::Absent, ENGINE_WITHIN).await;
+    let clients = client_containers(&config.docker, bind_ip, Gateway::Absent, DOCKER_TIMEOUT).await;
     // Ignore errors: the discovery source reports a Docker daemon that does not respond.
     let clients = clients.unwrap_or_default().into_iter();
-    let (failing, quiet): (Vec<_>, Vec<_>) = clients.partition(|client| has_tried(client, bind_ip));
+    let (failing, quiet): (Vec<_>, Vec<_>) =
+        clients.partition(|client| has_unroutable_packets(client, bind_ip));
     let warnings = failing.iter().take(LISTED_MAX);
     let mut findings = Vec::from_iter(warnings.map(|client| warning(client, config).into()));
     let quiet = quiet.into_iter().filter(|client| !client.is_in_project);
@@ -57,7 +58,7 @@ pub(super) async fn look(config: &Config) -> Vec<Finding> {
              connect it to a network with an {} gateway",
             family(bind_ip)
         ));
-        findings.push(Finding::from(hint).passed());
+        findings.push(Finding::from(hint).into_passed());
     }
     findings
 }
@@ -75,14 +76,14 @@ fn warning(client: &ClientContainer, config: &Config) -> Problem {
     );
     // With the kernel as the data plane, a container connects to other hosts by itself.
     let (option, effect) = match config.proxy {
-        Kind::Kernel => ("", "also gives it internet access"),
+        DataPlaneKind::Kernel => ("", "also gives it internet access"),
         _ => (
             "-o com.docker.network.bridge.enable_ip_masquerade=false ",
             "has no NAT, so it gives no internet access",
         ),
     };
     let ipv6 = if bind_ip.is_ipv6() { "--ipv6 " } else { "" };
-    let place = if client.is_of_scheduler {
+    let place = if client.is_orchestrated {
         ", and add that network to the Compose or stack file too"
     } else {
         ""
@@ -96,7 +97,7 @@ fn warning(client: &ClientContainer, config: &Config) -> Problem {
         .run(format!(
             "{} && docker network connect {NETWORK} {}",
             create_network(NETWORK, &format!("{ipv6}{option}")),
-            shell_word(name)
+            shell_quote(name)
         ))
 }
 
@@ -109,7 +110,7 @@ pub(super) fn create_network(name: &str, options: &str) -> String {
 }
 
 /// Whether the container has tried to send to an address of this family without having a route.
-fn has_tried(client: &ClientContainer, ip: IpAddr) -> bool {
+fn has_unroutable_packets(client: &ClientContainer, ip: IpAddr) -> bool {
     let file = if ip.is_ipv4() { "snmp" } else { "snmp6" };
     let read = |process| fs::read_to_string(format!("/proc/{process}/net/{file}")).ok();
     let counters = client.process.and_then(read);

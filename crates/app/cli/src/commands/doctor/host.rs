@@ -4,27 +4,27 @@
 use std::{io, net::SocketAddr, time::Duration};
 
 use config::{Config, advertise::advertise_address};
-use drivers::kinds::Kind;
-use net::{bind_address, port_trouble::AgentPort};
+use drivers::kinds::DataPlaneKind;
+use net::{agent_port::AgentPort, bind_address};
 use problem::{Finding, Problem};
-use sys::programs::program_output::{output_within, piped};
+use sys::subprocess::program_output::{output_with_timeout, piped_command};
 
 pub(super) const NO_PLANE: &str = "no data plane, so no bind address is needed";
 /// Timeout for a program to print its version.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn look(config: &Config) -> Vec<Finding> {
+pub(super) async fn diagnose(config: &Config) -> Vec<Finding> {
     let mut findings = vec![
         port(AgentPort::Gossip, config.gossip_bind, config),
         port(AgentPort::Api, config.http_bind, config),
-        advertised(config).unwrap_or_else(Finding::from),
+        check_advertised_address(config).unwrap_or_else(Finding::from),
         bind_ip(config),
     ];
     findings.extend((config.dns.bind).map(|address| port(AgentPort::Dns, address, config)));
     match config.proxy {
         #[cfg(target_os = "linux")]
-        Kind::Kernel => findings.push(bpf(config)),
-        Kind::Haproxy => findings.push(haproxy(&config.haproxy.binary).await),
+        DataPlaneKind::Kernel => findings.push(bpf(config)),
+        DataPlaneKind::Haproxy => findings.push(haproxy(&config.haproxy.binary).await),
         _ => {}
     }
     findings
@@ -42,7 +42,7 @@ fn port(port: AgentPort, address: SocketAddr, config: &Config) -> Finding {
             "becomes available once the agent adds the bind address"
         }
         #[cfg(target_os = "linux")]
-        Err(_) if port == AgentPort::Gossip && drivers::worker::holds(address) => {
+        Err(_) if port == AgentPort::Gossip && drivers::worker::is_held_by_worker(address) => {
             "is held open by sidecar's proxy until the agent starts again"
         }
         Err(error) => return port.problem(address, &error).into(),
@@ -50,7 +50,7 @@ fn port(port: AgentPort, address: SocketAddr, config: &Config) -> Finding {
     Finding::ok(step, format!("{name} port {address} {state}"))
 }
 
-fn advertised(config: &Config) -> Result<Finding, Problem> {
+fn check_advertised_address(config: &Config) -> Result<Finding, Problem> {
     let ip = advertise_address(config)?;
     if bind_address::is_present(ip) {
         return Ok(Finding::ok(
@@ -69,16 +69,16 @@ fn advertised(config: &Config) -> Result<Finding, Problem> {
 fn bind_ip(config: &Config) -> Finding {
     let wanted = config.bind_ip;
     let what = match bind_address::may_add() {
-        _ if config.proxy == Kind::None => NO_PLANE.to_owned(),
+        _ if config.proxy == DataPlaneKind::None => NO_PLANE.to_owned(),
         _ if bind_address::is_present(wanted) => format!("{wanted} is on an interface"),
         Ok(()) => {
             format!("{wanted} is not on any interface yet; an agent started by this user adds it")
         }
-        Err(reason) => match config.substitute_for(wanted) {
+        Err(reason) => match config.loopback_fallback(wanted) {
             Some(used) => {
                 format!("an agent started by this user cannot add {wanted}, so it serves on {used}")
             }
-            None => return bind_address::not_added(wanted, &reason).into(),
+            None => return bind_address::add_failed_problem(wanted, &reason).into(),
         },
     };
     Finding::ok("bind-ip", what)
@@ -100,16 +100,17 @@ fn bpf(config: &Config) -> Finding {
 
 /// Reports whether HAProxy is installed, by running it.
 async fn haproxy(name: &str) -> Finding {
-    let cause = match output_within(&mut piped(&[name, "-v"]), &[], PROGRAM_TIMEOUT).await {
-        Ok(Ok(output)) if output.status.success() => {
-            let text = String::from_utf8_lossy(&output.stdout);
-            let version = text.lines().next().unwrap_or_default();
-            return Finding::ok("haproxy", format!("{name}: {version}"));
-        }
-        Ok(Ok(output)) => output.status.to_string(),
-        Ok(Err(error)) => error.to_string(),
-        Err(_) => format!("it did not respond within {PROGRAM_TIMEOUT:?}"),
-    };
+    let cause =
+        match output_with_timeout(&mut piped_command(&[name, "-v"]), &[], PROGRAM_TIMEOUT).await {
+            Ok(Ok(output)) if output.status.success() => {
+                let text = String::from_utf8_lossy(&output.stdout);
+                let version = text.lines().next().unwrap_or_default();
+                return Finding::ok("haproxy", format!("{name}: {version}"));
+            }
+            Ok(Ok(output)) => output.status.to_string(),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("it did not respond within {PROGRAM_TIMEOUT:?}"),
+        };
     let problem = Problem::failed("haproxy", format!("cannot start {name}")).because(cause);
-    drivers::haproxy::missing_program(problem, name).into()
+    drivers::haproxy::missing_binary(problem, name).into()
 }

@@ -12,20 +12,20 @@ use keys::{
 use problem::{Finding, Mark, Problem};
 
 use crate::{
-    api_client::settings::Settings,
-    packaged::{Packaged, Role, SETTINGS_FILE},
+    api_client::settings::AgentSettings,
+    packaged::{PackagedService, SETTINGS_FILE, ServiceRole},
 };
 
 /// The command that agents of all versions propose for a missing key.
-pub(super) const NEW_LINE: &str = "sidecar join-token";
+pub(super) const JOIN_TOKEN_COMMAND: &str = "sidecar join-token";
 
 /// Replaces each suggestion to generate a new key if a key exists, or may exist. `own` is the
 /// configuration of this shell.
 pub(super) fn prefer_existing(
     findings: &mut [Finding],
-    agent: &Settings,
+    agent: &AgentSettings,
     own: Option<&Config>,
-    packaged: Option<&Packaged>,
+    packaged: Option<&PackagedService>,
 ) {
     let is_set = |name: &str| agent.value(name).is_some_and(|value| !value.is_empty());
     let has_key = [VARIABLE, "SIDECAR_GOSSIP_KEY", "SIDECAR_GOSSIP_KEY_FILE"]
@@ -33,7 +33,7 @@ pub(super) fn prefer_existing(
         .any(is_set);
     for finding in findings
         .iter_mut()
-        .filter(|finding| finding.command.as_deref() == Some(NEW_LINE))
+        .filter(|finding| finding.command.as_deref() == Some(JOIN_TOKEN_COMMAND))
     {
         let advice = Problem::default();
         let advice = match (has_key, finding.step == "keys") {
@@ -72,7 +72,7 @@ pub(super) fn prefer_invitation(findings: &mut [Finding], overview: &Overview) {
         INVITE_AND_JOIN
     };
     for finding in findings {
-        if finding.command.as_deref() == Some(NEW_LINE) {
+        if finding.command.as_deref() == Some(JOIN_TOKEN_COMMAND) {
             finding.fix = Some(format!("{remedy}: {INVITE}"));
             finding.command = Some(INVITE.to_owned());
         }
@@ -81,9 +81,9 @@ pub(super) fn prefer_invitation(findings: &mut [Finding], overview: &Overview) {
 
 /// Returns a fix that points to an existing key which the agent does not use.
 fn existing_key(
-    agent: &Settings,
+    agent: &AgentSettings,
     own: Option<&Config>,
-    packaged: Option<&Packaged>,
+    packaged: Option<&PackagedService>,
 ) -> Option<Problem> {
     let advice = Problem::default();
     if let Some(packaged) = packaged {
@@ -92,9 +92,11 @@ fn existing_key(
                 format!("{SETTINGS_FILE} may have a join line that is not in use; to check, run");
             return Some(advice.fix(remedy).run("sudo sidecar doctor"));
         };
-        if let Some(place) = settings.written_key() {
+        if let Some(place) = settings.written_key_location() {
             return Some(advice.fix(match packaged.role {
-                Role::Running => format!("the key is in {place}; see the settings-file check"),
+                ServiceRole::Running => {
+                    format!("the key is in {place}; see the settings-file check")
+                }
                 _ => format!("start this agent with the key in {place}"),
             }));
         }

@@ -20,7 +20,7 @@ mod taken_ports;
 #[cfg(test)]
 mod tests;
 
-use ::sys::text::counted;
+use ::sys::text::pluralize;
 use clap::Args;
 use config::{AgentFlags, Config, ConfigError, environment};
 use discovery::SourceName;
@@ -30,11 +30,11 @@ use problem::{Code, Error, Exit, Finding, Mark, Problem};
 use super::open_api;
 use crate::{
     api_client::{
-        address::{Connection, Place},
-        agent::Agent,
-        settings::Settings,
+        address::{AgentEndpoint, Connection},
+        agent::AgentClient,
+        settings::AgentSettings,
     },
-    packaged::Packaged,
+    packaged::PackagedService,
     terminal::{
         finding,
         output::{Colour, Output},
@@ -62,13 +62,13 @@ pub(super) async fn run(
     let place = match (
         options
             .connection
-            .place(&environment(), &api_beacon::published()),
+            .endpoint(&environment(), &api_beacon::published()),
         &config,
     ) {
         (Err(_), Err(_)) if options.connection.addr.is_none() => None,
         (place, _) => Some(place?),
     };
-    let mut findings = look(place, config, Some(flags)).await?;
+    let mut findings = diagnose(place, config, Some(flags)).await?;
     let is_unreachable = |finding: &Finding| finding.code == Some(Code::AgentUnreachable);
     if let Some(index) = findings.iter().position(is_unreachable)
         && let Some(problem) = advice()
@@ -90,7 +90,7 @@ pub(super) async fn run(
             .iter()
             .map(|finding| finding::line(finding, output))
             .collect();
-        let totals = format!("{failed} failed, {}", counted(warnings, "warning"));
+        let totals = format!("{failed} failed, {}", pluralize(warnings, "warning"));
         lines.push(match (failed, warnings) {
             (0, 0) => output.paint(Colour::Green, "no problems found"),
             (0, _) => totals,
@@ -107,14 +107,14 @@ fn count(findings: &[Finding], mark: Mark) -> usize {
 
 /// Runs all checks. `own` is the configuration of this shell. Without `flags`, this machine's
 /// systemd service is not checked.
-async fn look(
-    place: Option<Place>,
+async fn diagnose(
+    place: Option<AgentEndpoint>,
     own: Result<Config, Vec<ConfigError>>,
     flags: Option<&AgentFlags>,
 ) -> Result<Vec<Finding>, Error> {
-    let agent = place.map(Agent::at).transpose()?;
+    let agent = place.map(AgentClient::new).transpose()?;
     let (mut reported, running) = match &agent {
-        Some(agent) => agent::look(agent).await,
+        Some(agent) => agent::diagnose(agent).await,
         None => (Vec::new(), None),
     };
     // A guest or a remote agent needs no checks of this machine.
@@ -124,7 +124,7 @@ async fn look(
     if is_guest
         || agent
             .as_ref()
-            .is_some_and(|agent| !agent.place.is_this_host())
+            .is_some_and(|agent| !agent.endpoint.is_this_host())
     {
         return Ok(docker_first(reported));
     }
@@ -132,7 +132,7 @@ async fn look(
         .as_ref()
         .and_then(|running| running.settings.as_ref());
     let packaged = match flags {
-        Some(flags) => Packaged::find(flags, running.is_some()).await,
+        Some(flags) => PackagedService::find(flags, running.is_some()).await,
         None => None,
     };
     if let Some((running, settings)) = running.as_ref().zip(settings) {
@@ -151,29 +151,29 @@ async fn look(
         }
         _ => configuration(running.is_some(), settings, own),
     };
-    findings.extend(packaged.iter().flat_map(Packaged::diagnosis));
+    findings.extend(packaged.iter().flat_map(PackagedService::diagnosis));
     findings.extend(reported);
     let Some(config) = config else {
         return Ok(docker_first(findings));
     };
-    let is_elsewhere = settings.is_some_and(Settings::is_of_another_network);
-    findings.extend(container::look(&config, is_elsewhere).map(Finding::from));
+    let is_elsewhere = settings.is_some_and(AgentSettings::is_in_other_netns);
+    findings.extend(container::diagnose(&config, is_elsewhere).map(Finding::from));
     if let Some((running, settings)) = running.as_ref().zip(settings) {
-        findings.extend(open_api::look(&running.overview, settings).map(Finding::from));
+        findings.extend(open_api::diagnose(&running.overview, settings).map(Finding::from));
     }
     if running.is_none() {
-        findings.extend(host::look(&config).await);
-        findings.extend(sources::look(&config).await);
-        findings.extend(seeds::look(&config.join_settings()).await);
+        findings.extend(host::diagnose(&config).await);
+        findings.extend(sources::diagnose(&config).await);
+        findings.extend(seeds::diagnose(&config.join_settings()).await);
     }
     // The files and the network of this process are not those of an agent in a container.
     if !is_elsewhere {
-        findings.extend(files::look(&config, running.is_some()).await);
+        findings.extend(files::diagnose(&config, running.is_some()).await);
         #[cfg(target_os = "linux")]
         if let Some((agent, running)) = agent.zip(running) {
-            findings.extend(firewall::look(&config, &agent, &running).await);
-            findings.extend(gateways::look(&config).await);
-            findings.extend(names::look(&config, &running).await);
+            findings.extend(firewall::diagnose(&config, &agent, &running).await);
+            findings.extend(gateways::diagnose(&config).await);
+            findings.extend(names::diagnose(&config, &running).await);
         }
     }
     Ok(docker_first(findings))
@@ -181,7 +181,7 @@ async fn look(
 
 /// Moves a Docker outage to the top, because it causes other failures, such as an agent that is not ready.
 fn docker_first(mut findings: Vec<Finding>) -> Vec<Finding> {
-    let docker = SourceName::Docker.part();
+    let docker = SourceName::Docker.component();
     findings.sort_by_key(|finding| finding.step != docker || finding.state != Mark::Failed);
     findings
 }
@@ -196,7 +196,7 @@ fn warnings(config: &Config) -> Vec<Finding> {
 /// Returns the configuration of the running agent, or without one that of this process, with findings about it.
 fn configuration(
     is_running: bool,
-    settings: Option<&Settings>,
+    settings: Option<&AgentSettings>,
     own: Result<Config, Vec<ConfigError>>,
 ) -> (Vec<Finding>, Option<Config>) {
     if is_running {

@@ -16,11 +16,11 @@ use config::Config;
 use discovery::docker::{ClientContainer, Gateway, client_containers};
 use problem::{Finding, Problem};
 
-use super::{agent::Running, gateways::create_network};
+use super::{agent::RunningAgent, gateways::create_network};
 
 /// Timeouts for the Docker daemon, and for a name server.
-const ENGINE_WITHIN: Duration = Duration::from_secs(3);
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const DOCKER_TIMEOUT: Duration = Duration::from_secs(3);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of tested containers.
 const CONTAINERS_MAX: usize = 8;
 /// Maximum number of name servers that resolvers use.
@@ -68,13 +68,13 @@ impl Lookup {
 
 /// Tests name resolution in containers. Returns `None` without a DNS server or containers, or if
 /// this process lacks the privileges.
-pub(super) async fn look(config: &Config, running: &Running) -> Option<Finding> {
+pub(super) async fn diagnose(config: &Config, running: &RunningAgent) -> Option<Finding> {
     let listening = running.local.dns.as_ref()?.listening?;
     let clients = client_containers(
         &config.docker,
         config.bind_ip,
         Gateway::Present,
-        ENGINE_WITHIN,
+        DOCKER_TIMEOUT,
     );
     let clients = clients.await.ok()?.into_iter().take(CONTAINERS_MAX);
     let agent = Some(listening.ip()).filter(|ip| !ip.is_unspecified());
@@ -95,17 +95,18 @@ pub(super) async fn look(config: &Config, running: &Running) -> Option<Finding> 
         "service names do not resolve in container {}",
         names.join(", ")
     );
-    let problem = remedied(Problem::warning("dns", what), lookup, client, agent, config).await;
+    let problem =
+        with_cause_and_fix(Problem::warning("dns", what), lookup, client, agent, config).await;
     // If some containers resolve the names, the others probably do not need them.
     Some(match names.len() == results.len() {
         true => problem.into(),
-        false => Finding::from(problem).passed(),
+        false => Finding::from(problem).into_passed(),
     })
 }
 
 /// Adds the cause and the fix for one container. `server` is the address at which containers reach
 /// the agent's DNS server.
-async fn remedied(
+async fn with_cause_and_fix(
     problem: Problem,
     lookup: &Lookup,
     client: &ClientContainer,
@@ -139,7 +140,7 @@ async fn remedied(
         "recreate the containers that need these names with --dns {}{place}",
         servers.join(" --dns ")
     );
-    let line = client.with_name_servers(&config.docker, &servers, network, ENGINE_WITHIN);
+    let line = client.recreate_with_dns_command(&config.docker, &servers, network, DOCKER_TIMEOUT);
     let Some(line) = line.await else {
         return problem.fix(format!("{remedy} (dns: in a Compose file)"));
     };
@@ -186,11 +187,11 @@ fn look_up(client: &ClientContainer, agent: SocketAddr) -> Option<Lookup> {
     let servers = name_servers(&client.resolv_conf)?;
     let mut answers = Vec::new();
     for server in &servers {
-        answers.push(ask_inside(process, inode, *server)?);
+        answers.push(query_in_namespace(process, inode, *server)?);
     }
     let is_agent_silent = !answers.contains(&LookupOutcome::Found)
         && is_usable(agent)
-        && ask_inside(process, inode, agent.ip())? == LookupOutcome::None;
+        && query_in_namespace(process, inode, agent.ip())? == LookupOutcome::None;
     let loader = format!(
         "/proc/{process}/root/lib/ld-musl-{}.so.1",
         std::env::consts::ARCH
@@ -205,7 +206,7 @@ fn look_up(client: &ClientContainer, agent: SocketAddr) -> Option<Lookup> {
 
 /// Queries one server from the network namespace of a process; `None` if this process cannot enter
 /// it.
-fn ask_inside(process: u32, inode: u64, server: IpAddr) -> Option<LookupOutcome> {
+fn query_in_namespace(process: u32, inode: u64, server: IpAddr) -> Option<LookupOutcome> {
     let any = match server {
         IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
         IpAddr::V6(_) => IpAddr::from(Ipv6Addr::UNSPECIFIED),
@@ -215,7 +216,7 @@ fn ask_inside(process: u32, inode: u64, server: IpAddr) -> Option<LookupOutcome>
 }
 
 fn ask(socket: &UdpSocket, server: IpAddr) -> io::Result<LookupOutcome> {
-    socket.set_read_timeout(Some(ANSWER_WITHIN))?;
+    socket.set_read_timeout(Some(ANSWER_TIMEOUT))?;
     socket.connect((server, DNS_PORT))?;
     socket.send(QUERY)?;
     // The ID, and the flags, which end with the response code.

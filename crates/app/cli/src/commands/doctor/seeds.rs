@@ -15,9 +15,9 @@ use net::{
 use problem::{Finding, Problem};
 use tokio::time::{Instant, timeout};
 
-use crate::api_client::{address::Place, agent::Agent};
+use crate::api_client::{address::AgentEndpoint, agent::AgentClient};
 
-pub(super) const NONE: &str = "none are set, so this host waits for others to join it";
+pub(super) const NO_SEEDS_TEXT: &str = "none are set, so this host waits for others to join it";
 /// Maximum number of seeds to check.
 const SEEDS_MAX: usize = 16;
 /// Timeout for a connection, and for reading a seed's clock.
@@ -25,9 +25,9 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// Smallest clock offset that is reported, as timestamps of different hosts become confusing.
 const NOTABLE_OFFSET_SECONDS: f64 = 2.0;
 
-pub(super) async fn look(seeds: &Seeds) -> Vec<Finding> {
+pub(super) async fn diagnose(seeds: &Seeds) -> Vec<Finding> {
     if seeds.list.is_empty() {
-        return vec![Finding::ok("seeds", NONE)];
+        return vec![Finding::ok("seeds", NO_SEEDS_TEXT)];
     }
     let tests = seeds
         .list
@@ -43,10 +43,10 @@ pub(super) async fn look(seeds: &Seeds) -> Vec<Finding> {
         .zip(&seeds.list)
         .map(|(result, seed)| match result {
             Ok(_) => Finding::ok("seeds", format!("{seed} answers on its gossip port")),
-            Err(problem) if one_answers => problem.demoted().into(),
+            Err(problem) if one_answers => problem.into_warning().into(),
             Err(problem) => problem.into(),
         });
-    findings.chain(clock(offsets)).collect()
+    findings.chain(check_clock(offsets)).collect()
 }
 
 /// Connects to a seed. Returns the offset of its clock, if its API responds.
@@ -75,7 +75,7 @@ async fn test(seeds: &Seeds, seed: &Seed) -> Result<Option<f64>, Problem> {
 
 /// Returns the seconds by which the clock of the agent at this address is ahead of the local one.
 async fn clock_offset(address: Address) -> Option<f64> {
-    let agent = Agent::at(Place::at(address)).ok()?;
+    let agent = AgentClient::new(AgentEndpoint::remote(address)).ok()?;
     let (sent, before) = (Instant::now(), Timestamp::now());
     let overview = agent.overview().await.ok()?;
     let half = sent.elapsed().as_secs_f64() / 2.0;
@@ -84,7 +84,7 @@ async fn clock_offset(address: Address) -> Option<f64> {
 }
 
 /// Compares the local clock with those of the seeds, by the lower median, as the cluster does.
-fn clock(mut offsets: Vec<f64>) -> Option<Finding> {
+fn check_clock(mut offsets: Vec<f64>) -> Option<Finding> {
     offsets.sort_unstable_by(f64::total_cmp);
     let median = *offsets.get(offsets.len().checked_sub(1)? / 2)?;
     let (side, seconds) = (
@@ -94,9 +94,9 @@ fn clock(mut offsets: Vec<f64>) -> Option<Finding> {
     let what = format!("this host's clock is {seconds:.1} s {side} the seeds' clocks");
     Some(match seconds {
         ..NOTABLE_OFFSET_SECONDS => Finding::ok("clock", what),
-        _ if seconds < TOLERANCE.as_secs_f64() => {
-            cluster_state::cluster_time::problem(what).demoted().into()
-        }
+        _ if seconds < TOLERANCE.as_secs_f64() => cluster_state::cluster_time::problem(what)
+            .into_warning()
+            .into(),
         _ => cluster_state::cluster_time::problem(what).into(),
     })
 }
@@ -109,12 +109,12 @@ mod tests {
 
     #[test]
     fn clock_is_compared_with_the_lower_median() {
-        let state = |offsets: &[f64]| clock(offsets.to_vec()).map(|finding| finding.state);
+        let state = |offsets: &[f64]| check_clock(offsets.to_vec()).map(|finding| finding.state);
         assert_eq!(state(&[]), None);
         assert_eq!(state(&[900.0, 0.1]), Some(Mark::Ok));
         assert_eq!(state(&[0.0, 5.0, 6.0]), Some(Mark::Warning));
         assert_eq!(state(&[-400.0]), Some(Mark::Failed));
-        let summary = clock(vec![-400.0]).unwrap().what;
+        let summary = check_clock(vec![-400.0]).unwrap().what;
         assert!(summary.contains("400.0 s ahead of"), "{summary}");
     }
 }

@@ -10,8 +10,8 @@ use discovery::{
     kubernetes,
 };
 use net::resolver::Resolver;
-use problem::{Finding, Problem, shell_word};
-use sys::text::counted;
+use problem::{Finding, Problem, shell_quote};
+use sys::text::pluralize;
 
 use crate::static_check;
 
@@ -22,7 +22,7 @@ const POD_PROBLEMS_MAX: usize = 8;
 /// Timeout for a ping of the Docker daemon.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(super) async fn look(config: &Config) -> Vec<Finding> {
+pub(super) async fn diagnose(config: &Config) -> Vec<Finding> {
     let has_file = config.discovery == Discovery::Automatic && config.static_file.exists();
     let selected = match &config.discovery {
         Discovery::Chosen(sources) => sources.as_slice(),
@@ -37,8 +37,8 @@ pub(super) async fn look(config: &Config) -> Vec<Finding> {
     }
     for source in selected {
         let result = match source {
-            SourceName::Docker => engine(&config.docker, has_file).await,
-            SourceName::Kubernetes => pods(config).await,
+            SourceName::Docker => check_docker(&config.docker, has_file).await,
+            SourceName::Kubernetes => check_kubernetes(config).await,
             SourceName::Static => static_file(config).await,
         };
         findings.extend(result.unwrap_or_else(|problem| vec![problem.into()]));
@@ -46,7 +46,7 @@ pub(super) async fn look(config: &Config) -> Vec<Finding> {
     findings
 }
 
-async fn pods(config: &Config) -> Result<Vec<Finding>, Problem> {
+async fn check_kubernetes(config: &Config) -> Result<Vec<Finding>, Problem> {
     let server = &config.kubernetes.access;
     let preview = kubernetes::preview(
         config.kubernetes.clone(),
@@ -57,7 +57,7 @@ async fn pods(config: &Config) -> Result<Vec<Finding>, Problem> {
         format!("the API server at {server} did not list the pods within {CLUSTER_TIMEOUT:?}");
     let preview = tokio::time::timeout(CLUSTER_TIMEOUT, preview).await;
     let (count, problems) = preview.map_err(|_| Problem::failed("pods", what))??;
-    let pods = counted(count, "pod");
+    let pods = pluralize(count, "pod");
     let what = format!("the API server at {server} lists {pods} to announce");
     let problems = problems
         .into_iter()
@@ -69,7 +69,10 @@ async fn pods(config: &Config) -> Result<Vec<Finding>, Problem> {
         .collect())
 }
 
-async fn engine(endpoint: &EngineEndpoint, is_optional: bool) -> Result<Vec<Finding>, Problem> {
+async fn check_docker(
+    endpoint: &EngineEndpoint,
+    is_optional: bool,
+) -> Result<Vec<Finding>, Problem> {
     let what = match ping_engine(endpoint, &Resolver::default(), ENGINE_TIMEOUT).await {
         Ok(Some(version)) => format!("Docker responds at {endpoint}, API {version}"),
         Ok(None) => format!("Docker responds at {endpoint}"),
@@ -85,7 +88,7 @@ async fn engine(endpoint: &EngineEndpoint, is_optional: bool) -> Result<Vec<Find
 
 async fn static_file(config: &Config) -> Result<Vec<Finding>, Problem> {
     let path = config.static_file.to_string_lossy();
-    let command = format!("sidecar static check {}", shell_word(&path));
+    let command = format!("sidecar static check {}", shell_quote(&path));
     // This fails only without a usable address, which has its own finding.
     let Ok(checked) = static_check::check(config, config.static_file.clone()).await else {
         return Ok(Vec::new());
@@ -93,7 +96,10 @@ async fn static_file(config: &Config) -> Result<Vec<Finding>, Problem> {
     let preview = checked.map_err(|error| error.problem(&config.static_file))?;
     let fact = Finding::ok(
         "static",
-        format!("{path} has {}", counted(preview.services.len(), "service")),
+        format!(
+            "{path} has {}",
+            pluralize(preview.services.len(), "service")
+        ),
     );
     let remarks = preview.remarks.iter();
     let remarks = remarks.map(|remark| Problem::warning("static", remark).run(&command).into());

@@ -8,16 +8,16 @@ use catalog::Protocol;
 use net::port_owner;
 use problem::{Code, Problem};
 
-use crate::api_client::agent::Agent;
+use crate::api_client::agent::AgentClient;
 
 /// Process ID of the service manager, which holds the sockets of units that it starts on demand.
-const INIT: u32 = 1;
+const INIT_PID: u32 = 1;
 /// The cause text with which older agents, which send no problem code, report a port in use.
 const UNCODED_CAUSE: &str = "another program listens there, or on this port of all addresses";
 
 /// Adds the owning process, and the command that stops it, to each problem about a service port in
 /// use.
-pub(super) async fn name_owners(agent: &Agent, problems: &mut [Problem]) {
+pub(super) async fn name_owners(agent: &AgentClient, problems: &mut [Problem]) {
     add_missing_codes(agent, problems).await;
     if !problems.iter().any(|problem| taken_port(problem).is_some()) {
         return;
@@ -32,7 +32,7 @@ pub(super) async fn name_owners(agent: &Agent, problems: &mut [Problem]) {
             continue;
         };
         problem.cause.push_str(&format!(": {owner}"));
-        if owner.pid != INIT {
+        if owner.pid != INIT_PID {
             problem.command = format!("sudo kill {}", owner.pid);
         }
     }
@@ -49,7 +49,7 @@ fn taken_port(problem: &Problem) -> Option<(Protocol, u16)> {
 
 /// Adds codes to an older agent's problems, which are recognised by their text. The protocol is
 /// taken from its proxy status.
-async fn add_missing_codes(agent: &Agent, problems: &mut [Problem]) {
+async fn add_missing_codes(agent: &AgentClient, problems: &mut [Problem]) {
     let is_uncoded =
         |problem: &&mut Problem| problem.code.is_none() && problem.cause == UNCODED_CAUSE;
     let uncoded = Vec::from_iter(problems.iter_mut().filter(is_uncoded));
@@ -98,9 +98,9 @@ mod tests {
             problem
                 .clone()
                 .because("reworded")
-                .coded(Code::UdpPortInUse),
+                .with_code(Code::UdpPortInUse),
             problem.clone().because(UNCODED_CAUSE),
-            problem.coded(Code::TcpPortInUse),
+            problem.with_code(Code::TcpPortInUse),
             serde_json::from_value(later).unwrap(),
         ];
         name_owners(&agent, &mut problems).await;

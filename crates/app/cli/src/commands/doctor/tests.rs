@@ -11,7 +11,7 @@ use crate::api_client::{
 };
 
 /// Returns a configuration that needs no resources of the machine, with these variables added.
-fn modest(others: &[(&str, &str)]) -> Config {
+fn minimal_config(others: &[(&str, &str)]) -> Config {
     let variables = [
         ("SIDECAR_DISCOVERY", ""),
         ("SIDECAR_BIND_IP", "127.0.0.1"),
@@ -38,7 +38,7 @@ fn states(findings: &[Finding], step: &str) -> Vec<Mark> {
 #[tokio::test]
 async fn every_invalid_variable_is_reported() {
     let bad = resolve(&[("SIDECAR_BIND_PORT", "0"), ("SIDECAR_HTTP_BIND", "here")]);
-    let findings = look(None, bad, None).await.unwrap();
+    let findings = diagnose(None, bad, None).await.unwrap();
     assert_eq!(states(&findings, "config"), [Mark::Failed; 2]);
     assert!(findings.iter().all(|finding| finding.fix.is_some()));
 }
@@ -47,12 +47,12 @@ async fn every_invalid_variable_is_reported() {
 async fn busy_port_is_reported_with_its_owner() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port().to_string();
-    let config = modest(&[
+    let config = minimal_config(&[
         ("SIDECAR_BIND_PORT", &port),
         ("SIDECAR_HTTP_BIND", &format!("127.0.0.1:{port}")),
         ("SIDECAR_DNS_BIND", &format!("127.0.0.1:{port}")),
     ]);
-    let findings = host::look(&config).await;
+    let findings = host::diagnose(&config).await;
     for step in ["gossip", "api", "dns"] {
         let finding = failure(&findings, step);
         let owner = format!("(pid {})", std::process::id());
@@ -69,15 +69,15 @@ async fn readable_key_files_are_reported_without_their_keys() {
     let path = dir.path().join("keys");
     let key = crate::keygen::generate(32).unwrap();
     std::fs::write(&path, format!("{}\n", key.as_str())).unwrap();
-    let config = modest(&[("SIDECAR_GOSSIP_KEY_FILE", path.to_str().unwrap())]);
+    let config = minimal_config(&[("SIDECAR_GOSSIP_KEY_FILE", path.to_str().unwrap())]);
     for (mode, state) in [(0o600, Mark::Ok), (0o640, Mark::Ok), (0o644, Mark::Failed)] {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
-        let findings = files::look(&config, false).await;
+        let findings = files::diagnose(&config, false).await;
         assert_eq!(states(&findings, "keys"), [state], "{mode:o}");
         assert!(!format!("{findings:?}").contains(&key.as_str()[..16]));
     }
     std::fs::write(&path, format!("{}x\n", key.as_str())).unwrap();
-    let findings = files::look(&config, false).await;
+    let findings = files::diagnose(&config, false).await;
     assert_eq!(states(&findings, "keys"), [Mark::Failed]);
     assert!(!format!("{findings:?}").contains(&key.as_str()[..16]));
 }
@@ -86,14 +86,14 @@ async fn readable_key_files_are_reported_without_their_keys() {
 async fn missing_programs_and_engines_are_reported() {
     let dir = tempfile::tempdir().unwrap();
     let socket = format!("unix://{}/docker.sock", dir.path().display());
-    let config = modest(&[
+    let config = minimal_config(&[
         ("SIDECAR_PROXY", "haproxy"),
         ("SIDECAR_HAPROXY_BINARY", "/no/such/haproxy"),
         ("SIDECAR_DISCOVERY", "docker"),
         ("DOCKER_URL", &socket),
     ]);
-    failure(&host::look(&config).await, "haproxy");
-    let findings = sources::look(&config).await;
+    failure(&host::diagnose(&config).await, "haproxy");
+    let findings = sources::diagnose(&config).await;
     let remedy = failure(&findings, "docker").fix.as_ref().unwrap();
     assert!(remedy.contains("check that Docker is running"), "{remedy}");
 }
@@ -102,10 +102,12 @@ async fn missing_programs_and_engines_are_reported() {
 async fn one_reachable_seed_is_enough() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let good = listener.local_addr().unwrap().to_string();
-    let findings = seeds::look(&modest(&[("SIDECAR_SEEDS", "127.0.0.1:1")]).join_settings()).await;
+    let findings =
+        seeds::diagnose(&minimal_config(&[("SIDECAR_SEEDS", "127.0.0.1:1")]).join_settings()).await;
     assert_eq!(states(&findings, "seeds"), [Mark::Failed]);
     let both = format!("127.0.0.1:1,{good}");
-    let findings = seeds::look(&modest(&[("SIDECAR_SEEDS", &both)]).join_settings()).await;
+    let findings =
+        seeds::diagnose(&minimal_config(&[("SIDECAR_SEEDS", &both)]).join_settings()).await;
     assert_eq!(states(&findings, "seeds"), [Mark::Warning, Mark::Ok]);
 }
 
@@ -116,7 +118,7 @@ async fn reports_only_failures_of_older_agent() {
         "trouble":["docker: no answer","port 10080 (web): in use"]}"#;
     let script = Script::default().v2("overview", overview).v2("local", "{}");
     let (agent, _heads_rx) = scripted::agent(script).await;
-    let (findings, running) = agent::look(&agent).await;
+    let (findings, running) = agent::diagnose(&agent).await;
     assert!(running.is_some());
     let failures = findings.iter().filter(|step| step.state == Mark::Failed);
     let causes = Vec::from_iter(failures.filter_map(|step| step.cause.clone()));
@@ -137,7 +139,9 @@ fn running(settings: &[(&str, &str)], local: &str) -> Script {
 
 async fn diagnosis(script: Script, own: &[(&str, &str)]) -> Vec<Finding> {
     let (agent, _heads_rx) = scripted::agent(script).await;
-    look(Some(agent.place), resolve(own), None).await.unwrap()
+    diagnose(Some(agent.endpoint), resolve(own), None)
+        .await
+        .unwrap()
 }
 
 #[tokio::test]
@@ -174,15 +178,15 @@ async fn docker_outage_comes_first_with_a_running_agent() {
 async fn docker_outage_comes_first_without_an_agent() {
     let dir = tempfile::tempdir().unwrap();
     let socket = format!("unix://{}/docker.sock", dir.path().display());
-    let config = modest(&[("SIDECAR_DISCOVERY", "docker"), ("DOCKER_URL", &socket)]);
-    let findings = look(None, Ok(config), None).await.unwrap();
+    let config = minimal_config(&[("SIDECAR_DISCOVERY", "docker"), ("DOCKER_URL", &socket)]);
+    let findings = diagnose(None, Ok(config), None).await.unwrap();
     assert_eq!(&findings[0], failure(&findings, "docker"));
 }
 
 #[tokio::test]
 async fn seed_with_the_api_port_is_corrected() {
-    let config = modest(&[("SIDECAR_SEEDS", "127.0.0.1:7777")]);
-    let findings = seeds::look(&config.join_settings()).await;
+    let config = minimal_config(&[("SIDECAR_SEEDS", "127.0.0.1:7777")]);
+    let findings = seeds::diagnose(&config.join_settings()).await;
     let command = failure(&findings, "seeds").command.as_deref();
     assert_eq!(command, Some("SIDECAR_SEEDS=127.0.0.1:7946"));
 }

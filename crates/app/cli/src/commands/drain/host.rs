@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use api::schema::{HostCommanded, HostInstance, InstanceStatus, Overview};
 use problem::{Error, Exit};
-use sys::text::{counted, to_millis, values::print_duration};
+use sys::text::{format_timestamp_millis, pluralize, values::format_duration};
 
-use super::{Options, confirmations, elsewhere, is_complete};
+use super::{Options, confirmations, is_complete, wrong_host_error};
 use crate::{
-    api_client::{agent::Agent, orders::DrainAction},
+    api_client::{agent::AgentClient, mutations::DrainAction},
     terminal::{
         output::{Colour, Output},
         text::{printable, printable_message},
@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Default of `--wait`.
-const WAIT: Duration = Duration::from_secs(30);
+const DEFAULT_WAIT: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(
     options: &Options,
@@ -25,7 +25,7 @@ pub(super) async fn run(
     is_forced: bool,
     output: &mut Output,
 ) -> Result<Exit, Error> {
-    let agent = Agent::of(&options.connection)?;
+    let agent = AgentClient::from_connection(&options.connection)?;
     let Overview { hostname, .. } = agent.overview().await?;
     if let Some(meant) = options
         .host
@@ -33,17 +33,17 @@ pub(super) async fn run(
         .filter(|name| !name.is_empty() && **name != hostname)
     {
         let mut command = format!("sidecar {action} --host");
-        command.extend(timeout.map(|timeout| format!(" --timeout {}", print_duration(timeout))));
+        command.extend(timeout.map(|timeout| format!(" --timeout {}", format_duration(timeout))));
         command.extend(
             options
                 .wait
-                .map(|wait| format!(" --wait={}", print_duration(wait))),
+                .map(|wait| format!(" --wait={}", format_duration(wait))),
         );
         command.extend(is_forced.then_some(" --force"));
         let what = format!("the command reached the agent on {hostname}, but must go to {meant}");
-        return Err(elsewhere(&agent, meant, &what, &command).await);
+        return Err(wrong_host_error(&agent, meant, &what, &command).await);
     }
-    let wait = options.wait.unwrap_or(WAIT);
+    let wait = options.wait.unwrap_or(DEFAULT_WAIT);
     let response = match agent.set_host_drain(action, timeout, wait, is_forced).await {
         // Do not fall back to draining each instance: that would not cover later instances, and
         // would end when a container restarts.
@@ -61,10 +61,10 @@ pub(super) async fn run(
     } else {
         output.lines(&lines(&commanded, wait, output))?;
     }
-    Ok(exit(&commanded))
+    Ok(exit_code(&commanded))
 }
 
-fn exit(commanded: &HostCommanded) -> Exit {
+fn exit_code(commanded: &HostCommanded) -> Exit {
     if !is_complete(&commanded.applied) {
         return Exit::Unconfirmed;
     }
@@ -92,8 +92,8 @@ fn lines(commanded: &HostCommanded, wait: Duration, output: &Output) -> Vec<Stri
     for instance in &commanded.instances {
         let (id, name) = (&instance.id, &instance.name);
         let detail = match is_drained {
-            true => connections(instance, wait),
-            false => health(instance, wait),
+            true => describe_connections(instance, wait),
+            false => describe_health(instance, wait),
         };
         let line = printable_message(&format!("  {id} of {name} {detail}"));
         lines.push(match is_pending(instance) {
@@ -113,7 +113,7 @@ fn lines(commanded: &HostCommanded, wait: Duration, output: &Output) -> Vec<Stri
     } else if is_drained {
         let end = commanded
             .until
-            .map(|time| format!("{} or ", to_millis(time)))
+            .map(|time| format!("{} or ", format_timestamp_millis(time)))
             .unwrap_or_default();
         lines.push(format!(
             "it stays drained, even after a reboot, until {end}`sidecar undrain --host`"
@@ -122,21 +122,21 @@ fn lines(commanded: &HostCommanded, wait: Duration, output: &Output) -> Vec<Stri
     lines
 }
 
-fn connections(instance: &HostInstance, wait: Duration) -> String {
+fn describe_connections(instance: &HostInstance, wait: Duration) -> String {
     let count = match instance.connections {
         None => return "may have open connections: the agent cannot see them".to_owned(),
         Some(0) => return "has no open connection".to_owned(),
-        Some(count) => counted(count, "open connection"),
+        Some(count) => pluralize(count, "open connection"),
     };
     let clients = Vec::from_iter(instance.clients.iter().map(ToString::to_string)).join(", ");
     format!(
         "still has {count} after {}, from {clients}",
-        print_duration(wait)
+        format_duration(wait)
     )
 }
 
-fn health(instance: &HostInstance, wait: Duration) -> String {
-    let (id, wait) = (&instance.id, print_duration(wait));
+fn describe_health(instance: &HostInstance, wait: Duration) -> String {
+    let (id, wait) = (&instance.id, format_duration(wait));
     match &instance.status {
         InstanceStatus::Alive => "is Alive".to_owned(),
         InstanceStatus::Draining => {
@@ -144,7 +144,7 @@ fn health(instance: &HostInstance, wait: Duration) -> String {
         }
         status => format!(
             "is still {} after {wait}; see `sidecar explain {id}`",
-            status.shown(false)
+            status.display_name(false)
         ),
     }
 }
@@ -172,7 +172,7 @@ mod tests {
             "instances":[{"id":"0f","name":"db","status":"Draining","connections":null,"clients":[]}],
             "applied":{"confirmed":["web-01"],"unconfirmed":["web-02"],"not_asked":["old"]}}"#;
         let script = Script::default().at("/api/v2/host/drain", 202, response);
-        let mut output = Output::kept();
+        let mut output = Output::buffer();
         assert_eq!(
             drained(script, "web-01", &mut output).await,
             Ok(Exit::Unconfirmed)
@@ -195,7 +195,7 @@ mod tests {
             ("", "has an older version"),
             ("web-02", "must go to web-02"),
         ] {
-            let failure = drained(Script::default(), host, &mut Output::kept()).await;
+            let failure = drained(Script::default(), host, &mut Output::buffer()).await;
             let text = failure.unwrap_err().to_string();
             assert!(text.contains(expected), "{text}");
         }

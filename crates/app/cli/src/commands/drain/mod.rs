@@ -6,26 +6,26 @@ mod host;
 use std::time::Duration;
 
 use ::sys::text::{
-    some_of, to_millis,
-    values::{parse_duration, print_duration},
+    format_list, format_timestamp_millis,
+    values::{format_duration, parse_duration},
 };
 use api::schema::{Applied, Commanded, Instance, InstanceStatus};
 use api_types::selection::{PREFIX_CHARS_MIN, by_id, by_name};
 use clap::Args;
-use problem::{Error, Exit, shell_word};
+use problem::{Error, Exit, shell_quote};
 
 use crate::{
     api_client::{
         address::Connection,
-        agent::Agent,
-        orders::{
+        agent::AgentClient,
+        mutations::{
             DrainAction::{self, Drain, Undrain},
             DrainTimes,
         },
         subject::{ONLY_LOCAL_NAMES, Subject},
     },
     terminal::{
-        output::{Colour, Output, tell},
+        output::{Colour, Output, print_message},
         text::printable,
     },
 };
@@ -75,7 +75,7 @@ pub(super) fn duration(text: &str) -> Result<Duration, String> {
 
 pub(super) fn duration_up_to(longest: Duration, text: &str) -> Result<Duration, String> {
     let allowed = Some(duration(text)?).filter(|duration| *duration <= longest);
-    allowed.ok_or_else(|| format!("expected at most {}", print_duration(longest)))
+    allowed.ok_or_else(|| format!("expected at most {}", format_duration(longest)))
 }
 
 pub(super) async fn drain(options: &DrainOptions, output: &mut Output) -> Result<Exit, Error> {
@@ -105,9 +105,9 @@ impl Options {
         timeout: Option<Duration>,
         output: &mut Output,
     ) -> Result<Exit, Error> {
-        let agent = Agent::of(&self.connection)?;
+        let agent = AgentClient::from_connection(&self.connection)?;
         let overview = agent.overview().await?;
-        let subject = Subject::of(&agent, word).await;
+        let subject = Subject::resolve(&agent, word).await;
         let all = agent.instances().await?;
         let times = DrainTimes {
             timeout,
@@ -119,8 +119,9 @@ impl Options {
         let selected = selected.map_err(|failure| with_container(failure, word, &subject));
         let (instance, response) = match (selected, subject.container_id()) {
             (Ok(instance), _) if instance.hostname != overview.hostname => {
-                let (timeout, wait) = (timeout.map(print_duration), self.wait.map(print_duration));
-                let mut command = format!("sidecar {action} {}", shell_word(&instance.id));
+                let (timeout, wait) =
+                    (timeout.map(format_duration), self.wait.map(format_duration));
+                let mut command = format!("sidecar {action} {}", shell_quote(&instance.id));
                 command.extend(
                     timeout
                         .iter()
@@ -132,7 +133,7 @@ impl Options {
                     "{id} of {name} runs on {host}, not on {}",
                     overview.hostname
                 );
-                return Err(elsewhere(&agent, host, &what, &command).await);
+                return Err(wrong_host_error(&agent, host, &what, &command).await);
             }
             (Ok(instance), _) => (Some(instance), send(&instance.id).await?),
             // Try anyway: the agent also accepts the command for a one-off container of
@@ -149,7 +150,7 @@ impl Options {
             output.lines(&self.lines(&commanded, output))?;
         }
         if let Some(instance) = instance.filter(|_| commanded.status == InstanceStatus::Draining) {
-            tell_of_sessions(instance);
+            note_sticky_sessions(instance);
         }
         let is_confirmed = match commanded.applied {
             Some(applied) => is_complete(&applied),
@@ -174,7 +175,7 @@ impl Options {
             return vec![printable(&outcome)];
         }
         let mut outcome = format!("{id} of {name} on {host} is {}", commanded.status);
-        let until = commanded.until.map(to_millis);
+        let until = commanded.until.map(format_timestamp_millis);
         outcome.extend(until.map(|time| format!(" until {time}")));
         let mut lines = vec![printable(&outcome)];
         if commanded.host_drained {
@@ -193,9 +194,9 @@ impl Options {
 }
 
 /// Tells the user if a draining instance still serves sticky sessions.
-pub(super) fn tell_of_sessions(instance: &Instance) {
+pub(super) fn note_sticky_sessions(instance: &Instance) {
     if instance.sticky.as_deref() == Some("cookie") {
-        tell(&format!(
+        print_message(&format!(
             "{} has Sticky=cookie, and serves its existing sessions until it stops",
             instance.id
         ));
@@ -208,7 +209,7 @@ fn is_complete(applied: &Applied) -> bool {
 
 /// Returns the lines with the hosts that have confirmed a command within `wait`, and with the others.
 fn confirmations(applied: &Applied, wait: Duration, output: &Output) -> Vec<String> {
-    let late = format!("not confirmed within {} by", print_duration(wait));
+    let late = format!("not confirmed within {} by", format_duration(wait));
     let lines = [
         output.hosts(Colour::Green, "confirmed by", &applied.confirmed),
         output.hosts(Colour::Red, &late, &applied.unconfirmed),
@@ -218,15 +219,17 @@ fn confirmations(applied: &Applied, wait: Duration, output: &Output) -> Vec<Stri
 }
 
 /// Returns an error with the command for the right host, since only the instance's own host accepts commands for it.
-async fn elsewhere(agent: &Agent, host: &str, what: &str, command: &str) -> Error {
-    let place = address_of(agent, host).await.map(|ip| agent.place.on(&ip));
+async fn wrong_host_error(agent: &AgentClient, host: &str, what: &str, command: &str) -> Error {
+    let place = address_of(agent, host)
+        .await
+        .map(|ip| agent.endpoint.with_host(&ip));
     let from_here = place.map(|place| format!("`{command} --addr {place} --token-file FILE`, or "));
     let from_here = from_here.unwrap_or_default();
     Error::msg(format!("{what}; run {from_here}`{command}` on that host"))
 }
 
 /// Returns the IP address of a host, as the agent knows it.
-async fn address_of(agent: &Agent, host: &str) -> Option<String> {
+async fn address_of(agent: &AgentClient, host: &str) -> Option<String> {
     let hosts = agent.hosts().await.ok()?;
     let member = hosts.hosts.iter().find(|member| member.name == host)?;
     Some(member.ip()?.to_string())
@@ -234,7 +237,7 @@ async fn address_of(agent: &Agent, host: &str) -> Option<String> {
 
 /// If a container has the given name, mentions it in the error of a failed selection.
 fn with_container(failure: Error, word: &str, subject: &Subject<'_>) -> Error {
-    match (failure.exit, subject.namesake()) {
+    match (failure.exit, subject.container_with_name()) {
         (_, None) => failure,
         (Exit::Usage, Some(container)) => Error::usage(format!(
             "{failure}; the container of that name is {}",
@@ -243,7 +246,7 @@ fn with_container(failure: Error, word: &str, subject: &Subject<'_>) -> Error {
         (_, Some(container)) => Error::msg(format!(
             "container {word} ({}) is not announced; see `sidecar explain {}`",
             container.id,
-            shell_word(word)
+            shell_quote(word)
         )),
     }
 }
@@ -272,7 +275,7 @@ fn select<'a>(word: &str, host: &str, all: &'a [Instance]) -> Result<&'a Instanc
         several => {
             let list = several.iter();
             let list = list.map(|one| format!("{} ({} on {})", one.id, one.name, one.hostname));
-            let (count, list) = (several.len(), some_of(list));
+            let (count, list) = (several.len(), format_list(list));
             let text = format!("{word:?} matches {count} instances; specify one by its ID: {list}");
             Err(Error::usage(text))
         }
@@ -315,7 +318,7 @@ mod tests {
     }
 
     async fn drained(
-        agent: &Agent,
+        agent: &AgentClient,
         subject: &str,
         wait: Option<Duration>,
         output: &mut Output,
@@ -355,7 +358,7 @@ mod tests {
             ("null", WAIT, Exit::Unconfirmed, ""),
         ] {
             let (agent, mut heads_rx) = scripted::agent(script(&response(applied))).await;
-            let mut output = Output::kept();
+            let mut output = Output::buffer();
             let outcome = drained(&agent, "web", wait, &mut output).await;
             assert_eq!(outcome, Ok(exit), "{applied}");
             let first = "aaaa1111 of web on web-01 is Draining until 2026-02-03T12:10:00.000Z\n";
@@ -376,7 +379,7 @@ mod tests {
             "applied":{},"one_off":true}"#;
         let script = script("{}").at("/api/v2/instances/eeee11112222/drain", 202, job);
         let (agent, _heads_rx) = scripted::agent(script).await;
-        let mut output = Output::kept();
+        let mut output = Output::buffer();
         let outcome = drained(&agent, "eeee11112222", WAIT, &mut output).await;
         assert_eq!(outcome, Ok(Exit::Ok));
         assert!(
@@ -397,8 +400,8 @@ mod tests {
     #[tokio::test]
     async fn instance_on_another_host_fails_with_the_right_command() {
         let (agent, _heads_rx) = scripted::agent(script("{}")).await;
-        let failure = drained(&agent, "cart", WAIT, &mut Output::kept()).await;
-        let port = agent.place.address.port;
+        let failure = drained(&agent, "cart", WAIT, &mut Output::buffer()).await;
+        let port = agent.endpoint.address.port;
         let expected = format!(
             "cccc1111 of cart runs on web-02, not on web-01; run `sidecar drain cccc1111 --timeout 10m0s --wait=30s --addr \
              10.0.0.2:{port} --token-file FILE`, or `sidecar drain cccc1111 --timeout 10m0s --wait=30s` on that host"

@@ -3,7 +3,7 @@
 use api::schema::{CallerKind, ServiceTraffic, TrafficSummary, Unit};
 
 use crate::{
-    commands::traffic::coverage::{self, Figures},
+    commands::traffic::coverage::{self, StatsKind},
     terminal::{table::Table, text::printable},
 };
 
@@ -18,7 +18,7 @@ pub(super) fn lines(service: &str, summary: &TrafficSummary, width: usize) -> Ve
         ),
         None => (format!("{name}: {}", coverage::no_calls(summary)), vec![]),
     };
-    details.extend(coverage::gaps(summary, Figures::Callers));
+    details.extend(coverage::gaps(summary, StatsKind::Callers));
     let details = details.iter().map(|line| format!("  {line}"));
     [heading].into_iter().chain(details).collect()
 }

@@ -3,17 +3,19 @@
 mod callers;
 
 use api::{
-    explain::{Engine, World, explain},
+    explain::{Engine, ExplainContext, explain},
     schema::{Explanation, Services, TrafficSummary, encode},
 };
 use clap::Args;
 use config::{AgentFlags, environment};
 use net::resolver::Resolver;
-use problem::{Error, Exit, Finding, Problem, shell_word};
+use problem::{Error, Exit, Finding, Problem, shell_quote};
 
 use super::{projects, traffic};
 use crate::{
-    api_client::{address::Connection, agent::Agent, settings::Settings, subject::Subject},
+    api_client::{
+        address::Connection, agent::AgentClient, settings::AgentSettings, subject::Subject,
+    },
     terminal::{
         finding,
         output::{Colour, Output},
@@ -22,7 +24,7 @@ use crate::{
 };
 
 /// Hint for a routed service on a host with a firewall.
-const FIREWALL: &str = "if containers on this host cannot connect, its firewall may drop their packets → sidecar doctor";
+const FIREWALL_HINT: &str = "if containers on this host cannot connect, its firewall may drop their packets → sidecar doctor";
 
 /// What is to be explained.
 #[derive(Debug, Args)]
@@ -51,8 +53,8 @@ pub(super) async fn run(
     flags: &AgentFlags,
     output: &mut Output,
 ) -> Result<Exit, Error> {
-    let agent = Agent::of(&options.connection)?;
-    let subject = Subject::of(&agent, &options.subject).await;
+    let agent = AgentClient::from_connection(&options.connection)?;
+    let subject = Subject::resolve(&agent, &options.subject).await;
     let explanation = fetch(&agent, subject.announced_selector(), flags).await?;
     let service = explanation.service.as_deref();
     if options.json {
@@ -66,10 +68,10 @@ pub(super) async fn run(
         }))?;
     } else {
         let mut lines = lines(&explanation, output);
-        if explanation.routed && agent.place.is_this_host() && may_drop_containers() {
-            lines.push(FIREWALL.to_owned());
+        if explanation.routed && agent.endpoint.is_this_host() && may_drop_containers() {
+            lines.push(FIREWALL_HINT.to_owned());
         }
-        if explanation.routed && agent.place.is_this_host() {
+        if explanation.routed && agent.endpoint.is_this_host() {
             let warnings = super::doctor::gateways::warnings(&agent).await;
             lines.extend(warnings.iter().map(|step| finding::line(step, output)));
         }
@@ -77,7 +79,7 @@ pub(super) async fn run(
         // Print the traffic last, since a host that is down delays it.
         if let Some(service) = service {
             output.lines(&http_hint(&agent, service, &explanation).await)?;
-            let lines = calls(&agent, service, output).await;
+            let lines = traffic_lines(&agent, service, output).await;
             output.lines(&lines)?;
         }
     }
@@ -90,9 +92,9 @@ pub(super) async fn run(
 
 /// Returns a hint to enable mode http for a project's service whose errors and latency are not
 /// measured, unless a step already names the hosts that lack it.
-async fn http_hint(agent: &Agent, name: &str, explanation: &Explanation) -> Option<String> {
+async fn http_hint(agent: &AgentClient, name: &str, explanation: &Explanation) -> Option<String> {
     let mut steps = explanation.parts.iter().flat_map(|part| &part.steps);
-    if !name.contains('/') || steps.any(|step| step.step == routes::MODE_PART) {
+    if !name.contains('/') || steps.any(|step| step.step == routes::MODE_COMPONENT) {
         return None;
     }
     let Services { services, .. } = agent.services().await.ok()?;
@@ -101,9 +103,9 @@ async fn http_hint(agent: &Agent, name: &str, explanation: &Explanation) -> Opti
 }
 
 /// Describes the calls to a service: whether they fail now, and who has made them in the last hour.
-async fn calls(agent: &Agent, service: &str, output: &Output) -> Vec<String> {
+async fn traffic_lines(agent: &AgentClient, service: &str, output: &Output) -> Vec<String> {
     let summaries = tokio::try_join!(
-        agent.traffic(traffic::RECENT, Some(service)),
+        agent.traffic(traffic::RECENT_WINDOW, Some(service)),
         agent.traffic("1h", Some(service)),
     );
     let (recent, hour) = match summaries {
@@ -117,7 +119,7 @@ async fn calls(agent: &Agent, service: &str, output: &Output) -> Vec<String> {
     for figures in recent.services.iter().filter(|figures| figures.failing) {
         let problem = Problem::failed("calls", traffic::failed_calls(figures))
             .fix("read the logs of its instances, and see what has changed")
-            .run(format!("sidecar history {}", shell_word(service)));
+            .run(format!("sidecar history {}", shell_quote(service)));
         lines.push(format!(
             "{}: failing in the last minute",
             printable(service)
@@ -132,32 +134,36 @@ async fn calls(agent: &Agent, service: &str, output: &Output) -> Vec<String> {
 /// Returns whether a firewall may drop the packets of this host's containers.
 fn may_drop_containers() -> bool {
     #[cfg(target_os = "linux")]
-    return super::doctor::firewall::is_possible();
+    return super::doctor::firewall::may_block_containers();
     #[cfg(not(target_os = "linux"))]
     return false;
 }
 
 /// Returns the agent's explanation. An older agent lacks the endpoint, so this process then builds
 /// the explanation from its other responses.
-async fn fetch(agent: &Agent, subject: &str, flags: &AgentFlags) -> Result<Explanation, Error> {
+async fn fetch(
+    agent: &AgentClient,
+    subject: &str,
+    flags: &AgentFlags,
+) -> Result<Explanation, Error> {
     match agent.explanation(subject).await {
         Err(failure) if failure.exit == Exit::No => {}
         explanation => return explanation,
     }
-    let mut world = World {
+    let mut world = ExplainContext {
         overview: agent.overview().await?,
         instances: agent.instances().await?.instances,
         hosts: agent.hosts().await?.hosts,
         routes: agent.routes().await?,
-        local: agent.local().await?,
+        local: agent.local_status().await?,
         proxy: agent.proxy().await?,
-        api_port: agent.place.address.port,
-        is_tls: agent.place.scheme == "https",
-        ..World::default()
+        api_port: agent.endpoint.address.port,
+        is_tls: agent.endpoint.scheme == "https",
+        ..ExplainContext::default()
     };
-    world.failures = agent.failures(&world.selected_elsewhere(subject)).await;
+    world.failures = agent.failures(&world.select_remote(subject)).await;
     if world.is_missing(subject)
-        && agent.place.is_this_host()
+        && agent.endpoint.is_this_host()
         && let Some(engine) = engine(agent, flags).await
     {
         world.containers = engine.containers().await;
@@ -167,8 +173,8 @@ async fn fetch(agent: &Agent, subject: &str, flags: &AgentFlags) -> Result<Expla
 
 /// Returns the container engine that the agent uses. If the agent does not publish its settings,
 /// those of this process are used.
-async fn engine(agent: &Agent, flags: &AgentFlags) -> Option<Engine> {
-    let config = match Settings::of(agent).await {
+async fn engine(agent: &AgentClient, flags: &AgentFlags) -> Option<Engine> {
+    let config = match AgentSettings::fetch(agent).await {
         Some(settings) => settings.config(&environment()).ok()?,
         None => flags.resolve().ok()?,
     };
@@ -204,7 +210,7 @@ mod tests {
     async fn printed(script: Script, subject: &str) -> String {
         let (agent, _heads_rx) = scripted::agent(script).await;
         let explanation = fetch(&agent, subject, &AgentFlags::default()).await;
-        lines(&explanation.unwrap(), &Output::kept()).join("\n")
+        lines(&explanation.unwrap(), &Output::buffer()).join("\n")
     }
 
     #[tokio::test]

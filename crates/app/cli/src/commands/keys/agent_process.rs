@@ -12,7 +12,7 @@ pub(super) struct AgentProcess(u32);
 
 impl AgentProcess {
     /// Returns the owner of the gossip port; `None` if this user or this container cannot see it.
-    pub(super) fn of(config: &Config) -> Option<Self> {
+    pub(super) fn find(config: &Config) -> Option<Self> {
         // Look up the UDP port, because the proxy process may own the TCP port.
         let owner = net::port_owner::of(catalog::Protocol::Udp, config.gossip_bind)?;
         Some(Self(owner.pid))
@@ -20,7 +20,7 @@ impl AgentProcess {
 
     /// Returns whether an absolute path refers to the same file here as for the agent; `None` if
     /// the agent has no such file.
-    pub(super) fn shares(self, path: &Path) -> Option<bool> {
+    pub(super) fn sees_same_file(self, path: &Path) -> Option<bool> {
         let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
         let of_agent = format!("/proc/{}/root{}", self.0, path.display());
         Some(Some(identity(of_agent.as_ref())?) == identity(path))
@@ -28,12 +28,12 @@ impl AgentProcess {
 
     /// Returns the `docker exec` or `podman exec` prefix for the agent's container, whose ID is
     /// taken from its cgroup.
-    pub(super) fn exec(self) -> Option<String> {
-        exec_in(&fs::read_to_string(format!("/proc/{}/cgroup", self.0)).ok()?)
+    pub(super) fn exec_prefix(self) -> Option<String> {
+        exec_prefix_from_cgroups(&fs::read_to_string(format!("/proc/{}/cgroup", self.0)).ok()?)
     }
 }
 
-fn exec_in(groups: &str) -> Option<String> {
+fn exec_prefix_from_cgroups(groups: &str) -> Option<String> {
     let mut numbers = groups.rsplit(|char: char| !char.is_ascii_hexdigit());
     let id = numbers.find(|number| number.len() == 64)?;
     let is_podman = groups.contains("libpod");
@@ -54,10 +54,13 @@ mod tests {
             (format!("0::/machine.slice/libpod-{id}.scope\n"), "podman"),
         ] {
             assert_eq!(
-                exec_in(&groups),
+                exec_prefix_from_cgroups(&groups),
                 Some(format!("{engine} exec 5f0c3a9e1b22"))
             );
         }
-        assert_eq!(exec_in("0::/system.slice/sidecar.service\n"), None);
+        assert_eq!(
+            exec_prefix_from_cgroups("0::/system.slice/sidecar.service\n"),
+            None
+        );
     }
 }

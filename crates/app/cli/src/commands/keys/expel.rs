@@ -2,8 +2,8 @@
 
 use api::schema::{Expelled, Host, HostProblem};
 use clap::Args;
-use problem::{Error, Exit, shell_word};
-use sys::text::{at_most, counted};
+use problem::{Error, Exit, shell_quote};
+use sys::text::{format_list_up_to, pluralize};
 
 use super::key_agent::KeyAgent;
 use crate::{
@@ -28,7 +28,7 @@ pub struct Options {
 }
 
 pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
-    let command = format!("expel {}", shell_word(&options.host));
+    let command = format!("expel {}", shell_quote(&options.host));
     let running = KeyAgent::with_join_line(&options.connection, &command).await?;
     let proof = running.proof(&[])?;
     let document = running.agent.expel(&options.host, proof).await;
@@ -45,7 +45,7 @@ pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         output.json(&document.text)?;
     } else {
         output.lines(&report(&expelled))?;
-        output.lines(warning_of_earlier(&expelled, &running.hosts).as_slice())?;
+        output.lines(old_proxy_warning(&expelled, &running.hosts).as_slice())?;
     }
     let is_confirmed = expelled.done && expelled.unconfirmed.is_empty();
     Ok(if is_confirmed {
@@ -70,10 +70,10 @@ fn report(expelled: &Expelled) -> Vec<String> {
     }];
     lines.push(format!(
         "confirmed by {}",
-        at_most(&expelled.confirmed, NAMED_MAX)
+        format_list_up_to(&expelled.confirmed, NAMED_MAX)
     ));
     if !expelled.away.is_empty() {
-        let away = at_most(&expelled.away, NAMED_MAX);
+        let away = format_list_up_to(&expelled.away, NAMED_MAX);
         lines.push(match expelled.guest {
             true => format!("offline, and notified when they return: {away}"),
             false => format!("offline, and given the new key when they return: {away}; expel those that must not return"),
@@ -86,7 +86,7 @@ fn report(expelled: &Expelled) -> Vec<String> {
         return lines;
     }
     if !expelled.ended_guests.is_empty() {
-        let guests = at_most(&expelled.ended_guests, NAMED_MAX);
+        let guests = format_list_up_to(&expelled.ended_guests, NAMED_MAX);
         lines.push(format!(
             "also revoked, because the expelled host invited them: {guests}"
         ));
@@ -97,7 +97,7 @@ fn report(expelled: &Expelled) -> Vec<String> {
             .to_owned(),
     );
     if expelled.cancelled_invitations > 0 {
-        let cancelled = counted(expelled.cancelled_invitations, "open invitation");
+        let cancelled = pluralize(expelled.cancelled_invitations, "open invitation");
         lines.push(format!(
             "cancelled: {cancelled}; `sidecar invite` creates a new one"
         ));
@@ -107,7 +107,7 @@ fn report(expelled: &Expelled) -> Vec<String> {
 
 /// Returns a warning about hosts with version 0.4, whose replaced proxy processes do not learn of
 /// an expulsion.
-fn warning_of_earlier(expelled: &Expelled, hosts: &[Host]) -> Option<String> {
+fn old_proxy_warning(expelled: &Expelled, hosts: &[Host]) -> Option<String> {
     // Versions before 0.4.0 have no expulsions.
     let earlier = hosts
         .iter()
@@ -118,7 +118,7 @@ fn warning_of_earlier(expelled: &Expelled, hosts: &[Host]) -> Option<String> {
             "an old proxy process (version 0.4) keeps the connections of {} open: on \
              {}, kill every `sidecar proxy-worker` but the newest",
             expelled.name,
-            at_most(&earlier, NAMED_MAX)
+            format_list_up_to(&earlier, NAMED_MAX)
         )
     })
 }
@@ -139,8 +139,8 @@ mod tests {
             agent_version: version.to_owned(),
             ..Host::default()
         });
-        assert_eq!(warning_of_earlier(&expelled, &hosts[..2]), None);
-        let warning = warning_of_earlier(&expelled, &hosts).unwrap();
+        assert_eq!(old_proxy_warning(&expelled, &hosts[..2]), None);
+        let warning = old_proxy_warning(&expelled, &hosts).unwrap();
         assert!(warning.contains("of n3 open: on n2, kill"), "{warning}");
     }
 

@@ -10,28 +10,28 @@ use std::{
 };
 
 use api::schema::Host;
-use catalog::Scope;
+use catalog::GuestScope;
 use clap::Args;
 use config::{AgentFlags, advertise::other_addresses, parse::host_port};
 use keys::{
-    commands::{GuestOrder, InvitationOrder, JoinOrder},
+    commands::{GuestRequest, InvitationRequest, JoinLineChange},
     guest_line::GuestLine,
     roster::{GUEST_PREFIX, USES_MAX},
-    token::{Invited, JoinToken, Secret, VARIABLE},
+    token::{InvitationCredentials, JoinToken, Secret, VARIABLE},
 };
 use net::host_key::fingerprint_of;
-use problem::{Error, Exit, shell_word};
+use problem::{Error, Exit, shell_quote};
 use sys::{
     json,
-    text::{counted, values::print_duration},
+    text::{pluralize, values::format_duration},
 };
 use zeroize::Zeroizing;
 
-use super::{join::give_line, key_agent::KeyAgent};
+use super::{join::send_join_line, key_agent::KeyAgent};
 use crate::{
     api_client::address::Connection,
     commands::drain::duration_up_to,
-    terminal::output::{Output, tell},
+    terminal::output::{Output, print_message},
 };
 
 /// Default validity of a join line: for a host, and for a guest.
@@ -95,7 +95,7 @@ fn member_address(text: &str) -> Result<String, &'static str> {
     address.ok_or("expected HOST, HOST:PORT, IP or [IPv6]:PORT")
 }
 
-fn no_randomness(error: io::Error) -> Error {
+fn rng_error(error: io::Error) -> Error {
     Error::msg(format!("cannot generate random numbers: {error}"))
 }
 
@@ -116,7 +116,7 @@ pub(crate) async fn run(
         "invite"
     };
     let running = KeyAgent::await_start(&options.connection, command).await?;
-    let running = with_key(running, options, flags)
+    let running = ensure_cluster_key(running, options, flags)
         .await?
         .require_join_line()?;
     crate::commands::open_api::warn(&running.agent).await;
@@ -128,7 +128,7 @@ pub(crate) async fn run(
 
 /// Makes an agent without a key create a private cluster. While the agent is alone, `--via` also
 /// selects its advertised address.
-async fn with_key(
+async fn ensure_cluster_key(
     running: KeyAgent,
     options: &Options,
     flags: &AgentFlags,
@@ -139,20 +139,21 @@ async fn with_key(
     if running.exclusion.is_some() || (had_key && !(is_alone && address.is_some())) {
         return Ok(running);
     }
-    let order = JoinOrder {
+    let order = JoinLineChange {
         line: None,
         address,
         may_leave: false,
     };
-    let (running, joined) = match give_line(running, &options.connection, flags, &order).await {
+    let (running, joined) = match send_join_line(running, &options.connection, flags, &order).await
+    {
         // An older agent cannot store a join line, and keeps its address.
         Err(_) if had_key => return KeyAgent::await_start(&options.connection, "invite").await,
         outcome => outcome?,
     };
     if joined.restarts && !had_key {
-        tell("created a cluster key; this host is the first member of a private cluster");
+        print_message("created a cluster key; this host is the first member of a private cluster");
         if address.is_none() {
-            tell_other_address(&running);
+            suggest_other_address(&running);
         }
     }
     Ok(running)
@@ -160,12 +161,12 @@ async fn with_key(
 
 /// On a host with several networks, suggests another address: the agent cannot know which network
 /// the next host is in.
-fn tell_other_address(running: &KeyAgent) {
+fn suggest_other_address(running: &KeyAgent) {
     let Some(address) = running.hosts.first().and_then(Host::ip) else {
         return;
     };
     if let Some(other) = other_addresses(&running.config, address).first() {
-        tell(&format!(
+        print_message(&format!(
             "hosts join at {address}; if they cannot reach that address, \
              run `sidecar invite --via {other}`"
         ));
@@ -178,11 +179,11 @@ async fn invite_guest(
     output: &mut Output,
 ) -> Result<Exit, Error> {
     let seeds = [options.via.clone(), running.seeds()].concat();
-    let line = GuestLine::new(running.config.cluster_name.clone(), seeds).map_err(no_randomness)?;
-    let (fingerprint, only) = (line.fingerprint(), Scope(options.only.clone()));
+    let line = GuestLine::new(running.config.cluster_name.clone(), seeds).map_err(rng_error)?;
+    let (fingerprint, only) = (line.fingerprint(), GuestScope(options.only.clone()));
     let random_name = || format!("{GUEST_PREFIX}{}", &fingerprint.short()[..6]);
     let ttl = options.ttl.unwrap_or(GUEST_TTL);
-    let order = GuestOrder {
+    let order = GuestRequest {
         fingerprint,
         name: options.name.clone().unwrap_or_else(random_name),
         key: line.pass_key(),
@@ -193,20 +194,20 @@ async fn invite_guest(
     let order = Zeroizing::new(json::encode(&order));
     let guest = running.agent.invite_guest(running.proof(&order)?).await?;
     output.write(&format!("{VARIABLE}={}\n", *line.encode()))?;
-    tell(&format!(
+    print_message(&format!(
         "with this line, `sidecar connect` reaches {only} for {}; `sidecar \
          expel {}` revokes the access",
         in_words(ttl),
-        shell_word(&guest.name)
+        shell_quote(&guest.name)
     ));
     for name in only.0 {
-        let one = Scope(vec![name]);
+        let one = GuestScope(vec![name]);
         if !known
             .instances
             .iter()
             .any(|instance| one.allows_name(&instance.name, instance.project.is_some()))
         {
-            tell(&format!(
+            print_message(&format!(
                 "no service or project is called {one} now; `sidecar services` lists them"
             ));
         }
@@ -220,10 +221,10 @@ async fn invite_host(
     output: &mut Output,
 ) -> Result<Exit, Error> {
     let (secret, ttl) = (
-        Secret::new().map_err(no_randomness)?,
+        Secret::new().map_err(rng_error)?,
         options.ttl.unwrap_or(TTL),
     );
-    let order = InvitationOrder {
+    let order = InvitationRequest {
         id: fingerprint_of(&secret.0),
         uses: options.uses,
         ttl,
@@ -232,7 +233,7 @@ async fn invite_host(
     let invitation = running.agent.invite_hosts(running.proof(&order)?).await?;
     let inviter = invitation.by_fingerprint.parse().map_err(Error::msg)?;
     let token = JoinToken {
-        key: Invited { secret, inviter }.as_key(),
+        key: InvitationCredentials { secret, inviter }.as_key(),
         is_invitation: true,
         // The new host learns whether gossip is encrypted when it receives the keys.
         is_open: false,
@@ -241,15 +242,15 @@ async fn invite_host(
         seeds: [options.via.clone(), running.seeds()].concat(),
     };
     output.write(&format!("{VARIABLE}={}\n", *token.encode()))?;
-    tell(&format!(
+    print_message(&format!(
         "this line admits {} within {}, through the agent of {}: paste it into `sidecar \
          join` on the new host, or set it in that agent's environment",
-        counted(options.uses, "host"),
+        pluralize(options.uses, "host"),
         in_words(ttl),
         invitation.by
     ));
     if io::stdout().is_terminal() {
-        // Bypass `tell`, which would wrap the command at the terminal's width.
+        // Bypass `print_message`, which would wrap the command at the terminal's width.
         let _ = Output::stderr().write(&format!("\n  sudo sidecar join {}\n\n", *token.encode()));
     }
     Ok(Exit::Ok)
@@ -266,8 +267,8 @@ fn in_words(duration: Duration) -> String {
     let seconds = duration.as_secs();
     let mut units = units.into_iter();
     match units.find(|(length, _)| seconds >= *length && seconds.is_multiple_of(*length)) {
-        Some((length, unit)) if duration.subsec_nanos() == 0 => counted(seconds / length, unit),
-        _ => print_duration(duration),
+        Some((length, unit)) if duration.subsec_nanos() == 0 => pluralize(seconds / length, unit),
+        _ => format_duration(duration),
     }
 }
 

@@ -9,7 +9,7 @@ use api::schema::{HostState, Hosts, Joined, Overview};
 use clap::Args;
 use config::AgentFlags;
 use keys::{
-    commands::JoinOrder,
+    commands::JoinLineChange,
     store::command_proof,
     token::{self, JoinToken, TokenError},
 };
@@ -23,16 +23,16 @@ use super::{
     unreachable_members,
 };
 use crate::{
-    api_client::{address::Connection, agent::Agent, retry::Retry},
+    api_client::{address::Connection, agent::AgentClient, retry::RetryPolicy},
     terminal::{
-        output::{Output, tell},
+        output::{Output, print_message},
         table::Table,
     },
 };
 
 /// Retry policy while the agent restarts, joins and starts routing. Its old connections alone may
 /// take 7 s to close.
-const JOINING: Retry = Retry {
+const JOIN_RETRY: RetryPolicy = RetryPolicy {
     within: Duration::from_secs(20),
     interval: POLL_INTERVAL,
 };
@@ -61,34 +61,34 @@ pub(crate) async fn run(
     } else {
         Zeroizing::new(options.line.join(" "))
     };
-    let order = JoinOrder {
-        line: Some(line_in(&text)?.encode().to_string()),
+    let order = JoinLineChange {
+        line: Some(extract_join_token(&text)?.encode().to_string()),
         address: None,
         may_leave: options.force,
     };
     let running = KeyAgent::await_start(&options.connection, "join LINE").await?;
-    let (running, joined) = give_line(running, &options.connection, flags, &order).await?;
+    let (running, joined) = send_join_line(running, &options.connection, flags, &order).await?;
     let overview = await_membership(&running.agent, joined.has_peers).await?;
     let hosts = running.agent.hosts().await?;
     let unreachable = unreachable_members::warning(&hosts.hosts).await;
     output.table(&hosts_table(hosts))?;
-    tell(match (joined.restarts, joined.has_peers) {
+    print_message(match (joined.restarts, joined.has_peers) {
         (true, true) => "this host has joined the cluster",
         (true, false) => "this host now uses its own join line; other hosts can join it now",
         (false, _) => "this host is a member of that cluster already",
     });
     if !overview.status.ready {
         let awaited = overview.status.awaited.join(", ");
-        tell(&format!(
+        print_message(&format!(
             "its agent still waits for: {awaited}; see `sidecar doctor`"
         ));
     }
     if let Some(warning) = unreachable {
-        tell(&warning);
+        print_message(&warning);
     }
     if let Some(error) = joined.cannot_connect {
         let port = running.config.gossip_bind.port();
-        tell(&format!(
+        print_message(&format!(
             "warning: a member cannot connect back to this host ({error}), so no other host can use its \
              services; open TCP and UDP port {port} on this host, or set SIDECAR_ADVERTISE_IP"
         ));
@@ -99,7 +99,7 @@ pub(crate) async fn run(
 fn read_input() -> Result<Zeroizing<String>, Error> {
     let mut text = Zeroizing::new(String::new());
     let read = if io::stdin().is_terminal() {
-        tell("paste the line from `sidecar invite`:");
+        print_message("paste the line from `sidecar invite`:");
         read_pasted(&mut io::stdin().lock(), &mut text)
     } else {
         io::stdin()
@@ -125,13 +125,13 @@ fn read_pasted(input: &mut dyn BufRead, text: &mut String) -> io::Result<()> {
             return Ok(());
         }
         if start == 0 {
-            tell("reading the rest of the line; press Enter if there is none");
+            print_message("reading the rest of the line; press Enter if there is none");
         }
     }
 }
 
 /// Extracts the join line from `text`, which may be the whole output of `sidecar invite`.
-fn line_in(text: &str) -> Result<JoinToken, Error> {
+fn extract_join_token(text: &str) -> Result<JoinToken, Error> {
     let token = token::find(text).and_then(|line| JoinToken::parse(&line));
     token.map_err(|error| {
         let problem =
@@ -144,11 +144,11 @@ fn line_in(text: &str) -> Result<JoinToken, Error> {
 }
 
 /// Sends a join request to the agent. Returns the agent as it runs afterwards, and its response.
-pub(super) async fn give_line(
+pub(super) async fn send_join_line(
     running: KeyAgent,
     connection: &Connection,
     flags: &AgentFlags,
-    order: &JoinOrder,
+    order: &JoinLineChange,
 ) -> Result<(KeyAgent, Joined), Error> {
     if !running.has_key()
         && (running.settings.0.misnamed_key || service_with_key(flags, true).await?.is_some())
@@ -193,7 +193,7 @@ pub(super) async fn give_line(
 
 /// Waits until the agent is ready, with peers if it should have some. Also succeeds if it has
 /// joined but still waits for a local component.
-async fn await_membership(agent: &Agent, has_peers: bool) -> Result<Overview, Error> {
+async fn await_membership(agent: &AgentClient, has_peers: bool) -> Result<Overview, Error> {
     let is_member = |overview: &Overview| !has_peers || overview.hosts.alive > 1;
     match poll(agent, |overview| {
         is_member(overview) && overview.status.ready
@@ -204,7 +204,7 @@ async fn await_membership(agent: &Agent, has_peers: bool) -> Result<Overview, Er
         Err(Some(overview)) if is_member(&overview) => return Ok(*overview),
         Err(_) => {}
     }
-    let local = agent.local().await?;
+    let local = agent.local_status().await?;
     let seeds = local.cluster.unwrap_or_default().seeds;
     let reason = seeds.into_iter().find_map(|seed| seed.reason);
     let problem = Problem::failed(
@@ -223,7 +223,7 @@ async fn await_membership(agent: &Agent, has_peers: bool) -> Result<Overview, Er
 /// Polls until the overview satisfies `is_reached`. On timeout, the error holds the last overview
 /// received.
 async fn poll(
-    agent: &Agent,
+    agent: &AgentClient,
     is_reached: impl Fn(&Overview) -> bool,
 ) -> Result<Overview, Option<Box<Overview>>> {
     let mut last = None;
@@ -236,7 +236,7 @@ async fn poll(
         last = Some(Box::new(overview));
         Err(())
     };
-    let reached = JOINING.run(attempt, |()| true).await;
+    let reached = JOIN_RETRY.run(attempt, |()| true).await;
     reached.map_err(|()| last)
 }
 
@@ -283,14 +283,16 @@ mod tests {
             format!("export SIDECAR_JOIN=\"{line}\""),
             format!("  sudo sidecar join {line}\nthis line admits 1 host\n"),
         ] {
-            assert_eq!(line_in(&text), Ok(token.clone()));
+            assert_eq!(extract_join_token(&text), Ok(token.clone()));
         }
         for pasted in [format!("{head}\n{tail}\n"), format!("{head}\n\n")] {
             let mut text = String::new();
             read_pasted(&mut format!("{pasted}ls\n").as_bytes(), &mut text).unwrap();
             assert_eq!(text, pasted);
         }
-        let failure = line_in(&line[..line.len() - 2]).unwrap_err().to_string();
+        let failure = extract_join_token(&line[..line.len() - 2])
+            .unwrap_err()
+            .to_string();
         assert!(
             failure.contains("truncated") && !failure.contains(&line[..20]),
             "{failure}"

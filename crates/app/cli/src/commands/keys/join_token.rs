@@ -17,26 +17,26 @@ use std::{
 use api::schema::{HostKind, HostProblem};
 use clap::Args;
 use config::{
-    AgentFlags, Config, Purpose, Seed, UserDirectories,
+    AgentFlags, Config, ResolvePurpose, Seed, UserDirectories,
     advertise::{advertise_address, other_addresses},
-    service::RESTART,
+    service::RESTART_COMMAND,
 };
 use keys::{
-    join::key_probe::{Receiver, is_accepted},
+    join::key_probe::{ProbeTarget, is_accepted},
     key_document::{KeyDocument, Protection, StoredKeys},
     key_file::{self, GossipKeys},
     rotation::new_key,
     store::{join_line_file::LINE_FILE, state_files},
     token::{JoinToken, VARIABLE},
 };
-use problem::{Error, Exit, shell_word};
+use problem::{Error, Exit, shell_quote};
 use sys::files::private_directory;
 
-use super::key_agent::{KeyAgent, OTHER_DIRECTORY, seeds, state_directory, trouble};
+use super::key_agent::{KeyAgent, OTHER_DIRECTORY, keys_file_error, seeds, state_directory};
 use crate::{
-    api_client::address::{Connection, reachable},
-    packaged::{Packaged, Role},
-    terminal::output::{Output, tell},
+    api_client::address::{Connection, connect_address},
+    packaged::{PackagedService, ServiceRole},
+    terminal::output::{Output, print_message},
 };
 
 /// Command line options.
@@ -78,7 +78,7 @@ pub(crate) async fn run(
             return Ok(Exit::No);
         }
         if options.open {
-            tell(&format!(
+            print_message(&format!(
                 "gossip is in plain text; now remove SIDECAR_JOIN on one host at a time, and any \
                  {LINE_FILE} in its state directory, set SIDECAR_SEEDS, and restart the agent"
             ));
@@ -91,17 +91,17 @@ pub(crate) async fn run(
     token.is_private |= options.private;
     output.write(&format!("{VARIABLE}={}\n", *token.encode()))?;
     if token.is_open && token.is_private {
-        tell(
+        print_message(
             "hosts with this line cannot reach instances on hosts without a key; to avoid that, \
              convert the cluster with the join line from `sidecar join-token` first",
         );
     } else if becomes_private && is_running {
-        tell(
+        print_message(
             "the running agent is not private yet: set this line on one host at a time and restart its agent",
         );
     }
     if token.is_open {
-        tell(
+        print_message(
             "gossip of this cluster is in plain text: set this line on one host at a time and \
              restart its agent, then run `sidecar join-token --finish`",
         );
@@ -117,9 +117,9 @@ async fn current_token(running: Option<KeyAgent>, flags: &AgentFlags) -> Result<
     } else {
         service_with_key(flags, running.is_some()).await?
     };
-    let own = match flags.resolve_for(Purpose::Keyless) {
+    let own = match flags.resolve_for(ResolvePurpose::Keyless) {
         Ok(own) if !own.user_directories.may_hold_keys() => {
-            flags.resolve_in(Purpose::Keyless, &UserDirectories::default())
+            flags.resolve_in(ResolvePurpose::Keyless, &UserDirectories::default())
         }
         own => own,
     };
@@ -146,17 +146,17 @@ pub(super) async fn service_with_key(
     flags: &AgentFlags,
     is_running: bool,
 ) -> Result<Option<Config>, Error> {
-    let Some(packaged) = Packaged::find(flags, is_running).await else {
+    let Some(packaged) = PackagedService::find(flags, is_running).await else {
         return Ok(None);
     };
     let Ok(settings) = &packaged.settings else {
         return Ok(None);
     };
-    let Some(place) = settings.written_key() else {
+    let Some(place) = settings.written_key_location() else {
         return Ok(None);
     };
-    if matches!(packaged.role, Role::Beside | Role::Other) {
-        tell(&format!(
+    if matches!(packaged.role, ServiceRole::Beside | ServiceRole::Other) {
+        print_message(&format!(
             "this line is not made from the key in {place}, which only sidecar.service uses"
         ));
         return Ok(None);
@@ -164,7 +164,7 @@ pub(super) async fn service_with_key(
     let config = packaged
         .resolve()
         .ok()
-        .filter(|_| settings.key_in_force().is_some());
+        .filter(|_| settings.effective_key_location().is_some());
     if config.is_none() {
         return Err(Error::msg(format!(
             "{place} has a key that the service cannot use, and a new key would create a second cluster; \
@@ -172,8 +172,8 @@ pub(super) async fn service_with_key(
         )));
     }
     if is_running {
-        tell(&format!(
-            "the running agent does not use the key in {place} yet: {RESTART}"
+        print_message(&format!(
+            "the running agent does not use the key in {place} yet: {RESTART_COMMAND}"
         ));
     }
     Ok(config)
@@ -202,7 +202,7 @@ impl Options {
         let without = self
             .without
             .iter()
-            .map(|host| format!(" --without {}", shell_word(host)));
+            .map(|host| format!(" --without {}", shell_quote(host)));
         format!(
             "join-token{}",
             String::from_iter(change.into_iter().chain(without))
@@ -215,26 +215,26 @@ impl Options {
         let (agent, proof) = (&running.agent, running.proof(&[])?);
         let report = agent.change_keys(change, &self.without, proof).await?;
         for HostProblem { name, problem } in &report.hosts {
-            tell(&format!("{name} {problem}"));
+            print_message(&format!("{name} {problem}"));
         }
         for name in &self.without {
             let is_alive = running.hosts.iter().any(|host| host.name == *name);
             let has_followed = report.hosts.iter().all(|host| host.name != *name);
             if is_alive && has_followed && !self.open {
-                tell(&format!(
+                print_message(&format!(
                     "{name} is not locked out: it is a live member, and gets each new key; to remove it, run \
                      `sidecar expel {}`",
-                    shell_word(name)
+                    shell_quote(name)
                 ));
             }
         }
         if !report.done {
-            tell(
+            print_message(
                 "the change is not complete, and no host has lost contact: fix the errors listed and run the \
                  command again, or use --without HOST to let a host drop out of the cluster",
             );
         } else if self.rotate {
-            tell(
+            print_message(
                 "gossip is encrypted with a new key; the old one is valid until you run `sidecar join-token --finish`",
             );
         }
@@ -248,19 +248,19 @@ impl KeyAgent {
         // The agent hides its secrets, but this process may have the same variables.
         let own = own.map_or(GossipKeys::None, |own| own.gossip_security.keys);
         let (of_agent, path) = match &self.config.gossip_security.keys {
-            keys @ GossipKeys::File(path) => (configured(keys, None).await, Some(&**path)),
+            keys @ GossipKeys::File(path) => (configured_keys(keys, None).await, Some(&**path)),
             _ if self.has_secret("SIDECAR_GOSSIP_KEY") => (Ok(None), None),
             _ if self.has_secret(VARIABLE) => {
                 let directory = self.config.state_dir.as_deref();
                 (
-                    stored(directory).map(|keys| keys.map(|keys| keys.document)),
+                    stored_keys(directory).map(|keys| keys.map(|keys| keys.document)),
                     directory,
                 )
             }
-            _ => return Ok(self.with_key(&self.first_keys()?)),
+            _ => return Ok(self.with_key(&self.initial_keys()?)),
         };
-        let own = configured(&own, None).await.ok().flatten();
-        let is_shared = path.and_then(|path| self.shares(path));
+        let own = configured_keys(&own, None).await.ok().flatten();
+        let is_shared = path.and_then(|path| self.sees_same_file(path));
         let mut reason = "this shell has neither the key file nor the variable with the key of the running agent";
         let candidates = [(of_agent.clone().ok().flatten(), is_shared), (own, None)];
         for (keys, is_shared) in candidates {
@@ -279,7 +279,7 @@ impl KeyAgent {
         }
         Err(match of_agent {
             Err(unreadable) if is_shared != Some(false) => unreadable,
-            _ => self.refusal(reason),
+            _ => self.no_access_error(reason),
         })
     }
 
@@ -287,14 +287,14 @@ impl KeyAgent {
     async fn test_key(&self, keys: &KeyDocument) -> KeyTest {
         let own = self.hosts.first();
         let announced = own.and_then(|host| host.address.as_ref()?.parse().ok());
-        let bound = reachable(self.config.gossip_bind);
+        let bound = connect_address(self.config.gossip_bind);
         // With an allow list, try the advertised address first: such lists seldom include loopback.
         let mut addresses = [Some(bound), announced];
         if !self.config.gossip_security.allow_from.is_empty() {
             addresses.reverse();
         }
         for address in addresses.into_iter().flatten() {
-            let receiver = Receiver {
+            let receiver = ProbeTarget {
                 address,
                 name: &self.config.node_name,
                 cluster: &self.config.cluster_name,
@@ -310,10 +310,10 @@ impl KeyAgent {
     }
 
     /// Returns the keys with which to restart an agent that gossips in plain text.
-    fn first_keys(&self) -> Result<KeyDocument, Error> {
+    fn initial_keys(&self) -> Result<KeyDocument, Error> {
         let directory = state_directory(&self.config)?;
-        if self.shares(directory) == Some(false) || self.settings.is_of_another_network() {
-            return Err(self.refusal(OTHER_DIRECTORY));
+        if self.sees_same_file(directory) == Some(false) || self.settings.is_in_other_netns() {
+            return Err(self.no_access_error(OTHER_DIRECTORY));
         }
         let lost = self
             .hosts
@@ -322,17 +322,17 @@ impl KeyAgent {
         let lost = Vec::from_iter(lost.map(|host| format!("{} ({})", host.name, host.kind)));
         if !lost.is_empty() {
             let lost = lost.join(", ");
-            tell(&format!(
+            print_message(&format!(
                 "these hosts cannot read encrypted gossip and would be lost: {lost}"
             ));
         } else if self.hosts.len() <= 1 {
-            tell(
+            print_message(
                 "the running agent has no key yet: restart it with this line, or paste the line into `sidecar join`",
             );
         }
         let keys = stored_or_new(directory, self.hosts.len() > 1)?;
         if self.settings.user_directories().state.is_some() {
-            give_keys_to_owner(directory).map_err(|error| trouble(directory, &error))?;
+            give_keys_to_owner(directory).map_err(|error| keys_file_error(directory, &error))?;
         }
         Ok(keys)
     }
@@ -345,7 +345,7 @@ impl KeyAgent {
 /// Returns the token of a host whose agent does not run, with a new key if there is none yet.
 async fn token_without_agent(config: &Config) -> Result<JoinToken, Error> {
     let keys = &config.gossip_security.keys;
-    let keys = match configured(keys, config.state_dir.as_deref()).await? {
+    let keys = match configured_keys(keys, config.state_dir.as_deref()).await? {
         Some(keys) => keys,
         None => {
             if let Some(path) = &config.user_directories.state {
@@ -362,7 +362,7 @@ async fn token_without_agent(config: &Config) -> Result<JoinToken, Error> {
         ))
     })?;
     if let Some(other) = other_addresses(config, address).first() {
-        tell(&format!(
+        print_message(&format!(
             "hosts join at {address}; if they cannot reach that address, run `SIDECAR_ADVERTISE_IP={other} sidecar join-token`"
         ));
     }
@@ -387,12 +387,12 @@ fn token(keys: &KeyDocument, config: &Config, seeds: Vec<String>) -> JoinToken {
 }
 
 /// Returns the keys with which an agent with this setting and state directory would start.
-async fn configured(
+async fn configured_keys(
     keys: &GossipKeys,
     directory: Option<&Path>,
 ) -> Result<Option<KeyDocument>, Error> {
     if let GossipKeys::Token(token) = keys {
-        let keys = KeyDocument::resumed(stored(directory)?.as_ref(), token);
+        let keys = KeyDocument::stored_or_initial(stored_keys(directory)?.as_ref(), token);
         if token.is_invitation && *keys.primary() == token.key {
             let text = "this host has no key yet, because its invitation has not been accepted: run the command on a member";
             return Err(Error::msg(text));
@@ -404,16 +404,16 @@ async fn configured(
     Ok(keyring.map(|keyring| KeyDocument::new(keyring.primary().clone(), false)))
 }
 
-fn stored(directory: Option<&Path>) -> Result<Option<StoredKeys>, Error> {
+fn stored_keys(directory: Option<&Path>) -> Result<Option<StoredKeys>, Error> {
     let Some(directory) = directory else {
         return Ok(None);
     };
-    state_files::read(directory).map_err(|error| trouble(directory, &error))
+    state_files::read(directory).map_err(|error| keys_file_error(directory, &error))
 }
 
 /// Returns the keys in the state directory, or stores new ones. `is_open` is for a running cluster in plain text.
 fn stored_or_new(directory: &Path, is_open: bool) -> Result<KeyDocument, Error> {
-    let keys = stored(Some(directory))?.map(|stored| stored.document);
+    let keys = stored_keys(Some(directory))?.map(|stored| stored.document);
     // Ignore private keys if the cluster gossips in plain text. They are leftovers: an agent that
     // started with them would lose contact, and other hosts may have newer ones.
     if let Some(keys) = keys.filter(|keys| !is_open || keys.protection == Protection::Open) {
@@ -421,7 +421,8 @@ fn stored_or_new(directory: &Path, is_open: bool) -> Result<KeyDocument, Error> 
     }
     let key = new_key().map_err(|error| Error::msg(error.to_string()))?;
     let keys = KeyDocument::new(key, is_open);
-    state_files::begin(directory, keys.clone()).map_err(|error| trouble(directory, &error))?;
+    state_files::store_new_cluster(directory, keys.clone())
+        .map_err(|error| keys_file_error(directory, &error))?;
     Ok(keys)
 }
 
@@ -486,7 +487,7 @@ mod tests {
         }
 
         fn store(&self, document: KeyDocument) {
-            state_files::begin(self.0.path(), document).unwrap();
+            state_files::store_new_cluster(self.0.path(), document).unwrap();
         }
     }
 
@@ -500,7 +501,7 @@ mod tests {
         let stopped = host.token().await;
         assert!(stopped.is_open && stopped.key == open.key);
         assert_eq!(host.keys(), before);
-        let private = KeyDocument::of(&open).protected(Protection::Private);
+        let private = KeyDocument::from_token(&open).with_protection(Protection::Private);
         host.store(private);
         let before = host.keys();
         assert!(!host.token().await.is_open);
@@ -524,7 +525,7 @@ mod tests {
     async fn stored_keys_take_precedence_over_an_older_line() {
         let host = OwnHost::new();
         let older = host.token().await;
-        let document = KeyDocument::of(&older);
+        let document = KeyDocument::from_token(&older);
         let document = document.with_next(new_key().unwrap()).unwrap();
         let document = document.with_next_in_use();
         host.store(document.clone());

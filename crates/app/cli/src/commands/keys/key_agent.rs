@@ -13,12 +13,14 @@ use net::api_beacon;
 use problem::{Error, Exit};
 
 use super::agent_process::AgentProcess;
-use crate::api_client::{address::Connection, agent::Agent, retry::Retry, settings::Settings};
+use crate::api_client::{
+    address::Connection, agent::AgentClient, retry::RetryPolicy, settings::AgentSettings,
+};
 
 /// Maximum number of seeds in a join line: one that responds is enough.
 const SEEDS_MAX: usize = 3;
 /// Retry policy for an agent that has just been started.
-const START: Retry = Retry {
+const START_RETRY: RetryPolicy = RetryPolicy {
     within: Duration::from_secs(3),
     interval: POLL_INTERVAL,
 };
@@ -29,8 +31,8 @@ pub(super) const OTHER_DIRECTORY: &str =
 
 /// The running agent of this host.
 pub(super) struct KeyAgent {
-    pub(super) agent: Agent,
-    pub(super) settings: Settings,
+    pub(super) agent: AgentClient,
+    pub(super) settings: AgentSettings,
     pub(super) config: Config,
     /// The cluster's live members, this host first.
     pub(super) hosts: Vec<Host>,
@@ -48,7 +50,7 @@ impl KeyAgent {
         command: &str,
     ) -> Result<Option<Self>, Error> {
         let running = Self::find_any(connection, command).await?;
-        running.map(Self::admitted).transpose()
+        running.map(Self::require_admitted).transpose()
     }
 
     /// Waits for this host's agent, which may be starting or restarting. Succeeds even if its
@@ -57,14 +59,14 @@ impl KeyAgent {
         let find = async || {
             Self::find_any(connection, command)
                 .await?
-                .ok_or_else(no_agent)
+                .ok_or_else(no_agent_error)
         };
-        START
+        START_RETRY
             .run(find, |failure| failure.exit == Exit::Unreachable)
             .await
     }
 
-    fn admitted(self) -> Result<Self, Error> {
+    fn require_admitted(self) -> Result<Self, Error> {
         match &self.exclusion {
             Some(reason) => Err(Error::msg(reason)),
             None => Ok(self),
@@ -72,8 +74,8 @@ impl KeyAgent {
     }
 
     async fn find_any(connection: &Connection, command: &str) -> Result<Option<Self>, Error> {
-        let agent = Agent::of(connection)?;
-        if !agent.place.is_this_host() {
+        let agent = AgentClient::from_connection(connection)?;
+        if !agent.endpoint.is_this_host() {
             let name = command.split(' ').next().unwrap_or_default();
             let text = format!(
                 "`sidecar {name}` needs the agent's state directory, so it cannot use a \
@@ -81,8 +83,8 @@ impl KeyAgent {
             );
             return Err(Error::usage(text));
         }
-        let port = agent.place.address.port;
-        let failure = match Self::of(agent, command).await {
+        let port = agent.endpoint.address.port;
+        let failure = match Self::load(agent, command).await {
             Ok(running) => return Ok(Some(running)),
             Err(failure) if failure.exit != Exit::Unreachable => return Err(failure),
             Err(failure) => failure,
@@ -92,7 +94,7 @@ impl KeyAgent {
         if !api_beacon::published().iter().any(|api| api.port() == port) {
             return Ok(None);
         }
-        let remedy = in_container(None, command);
+        let remedy = container_remedy(None, command);
         let text = format!("an agent runs on this host, but {failure}; {remedy}");
         Err(Error::msg(text).with_exit(Exit::Unreachable))
     }
@@ -103,12 +105,12 @@ impl KeyAgent {
         command: &str,
     ) -> Result<Self, Error> {
         let running = Self::find_any(connection, command).await?;
-        running.ok_or_else(no_agent)?.require_join_line()
+        running.ok_or_else(no_agent_error)?.require_join_line()
     }
 
     /// Checks that the agent has a join line, and that its cluster has not excluded it.
     pub(super) fn require_join_line(self) -> Result<Self, Error> {
-        let running = self.admitted()?;
+        let running = self.require_admitted()?;
         if running.has_secret(VARIABLE) {
             return Ok(running);
         }
@@ -123,8 +125,8 @@ impl KeyAgent {
         }))
     }
 
-    async fn of(agent: Agent, command: &str) -> Result<Self, Error> {
-        let settings = Settings(agent.settings().await?);
+    async fn load(agent: AgentClient, command: &str) -> Result<Self, Error> {
+        let settings = AgentSettings(agent.settings().await?);
         let unknown = "the running agent has settings that this version does not know; \
                        run the command with the agent's own binary";
         let config = settings.config(&environment());
@@ -136,7 +138,7 @@ impl KeyAgent {
         hosts.sort_by_key(|host| !host.own);
         // If the agent is in another network namespace, the port belongs to Docker's port
         // forwarder.
-        let process = AgentProcess::of(&config).filter(|_| !settings.is_of_another_network());
+        let process = AgentProcess::find(&config).filter(|_| !settings.is_in_other_netns());
         Ok(Self {
             agent,
             settings,
@@ -170,27 +172,27 @@ impl KeyAgent {
 
     /// Whether a path refers to the same file here as for the agent; `None` if the agent's process
     /// is unknown or has no such file.
-    pub(super) fn shares(&self, path: &Path) -> Option<bool> {
-        self.process?.shares(path)
+    pub(super) fn sees_same_file(&self, path: &Path) -> Option<bool> {
+        self.process?.sees_same_file(path)
     }
 
     /// Returns the error for a command that lacks access to the agent's files and variables.
-    pub(super) fn refusal(&self, reason: &str) -> Error {
-        let remedy = in_container(self.process, &self.command);
+    pub(super) fn no_access_error(&self, reason: &str) -> Error {
+        let remedy = container_remedy(self.process, &self.command);
         Error::msg(format!("{reason}; {remedy}"))
     }
 
     /// Creates the single-use proof that authorises one request to the agent and carries `content`.
     pub(super) fn proof(&self, content: &[u8]) -> Result<Option<Proof>, Error> {
         let directory = state_directory(&self.config)?;
-        if self.shares(directory) == Some(false) {
-            return Err(self.refusal(OTHER_DIRECTORY));
+        if self.sees_same_file(directory) == Some(false) {
+            return Err(self.no_access_error(OTHER_DIRECTORY));
         }
         match Proof::create(directory, content) {
             Ok(proof) => Ok(Some(proof)),
             // The agent accepts no proofs. Send the request without one, so that it reports why.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(trouble(directory, &error)),
+            Err(error) => Err(keys_file_error(directory, &error)),
         }
     }
 
@@ -198,7 +200,7 @@ impl KeyAgent {
     #[cfg(test)]
     pub(super) fn scripted(config: Config, hosts: Vec<Host>) -> Self {
         Self {
-            agent: Agent::of(&Connection::default()).unwrap(),
+            agent: AgentClient::from_connection(&Connection::default()).unwrap(),
             settings: sys::json::decode(r#"{"settings":[]}"#).unwrap(),
             config,
             hosts,
@@ -209,14 +211,14 @@ impl KeyAgent {
     }
 }
 
-fn no_agent() -> Error {
+fn no_agent_error() -> Error {
     let text =
         "no agent runs on this host: start it, for example with `sudo systemctl start sidecar`";
     Error::msg(text).with_exit(Exit::Unreachable)
 }
 
-fn in_container(process: Option<AgentProcess>, command: &str) -> String {
-    let exec = process.and_then(AgentProcess::exec);
+fn container_remedy(process: Option<AgentProcess>, command: &str) -> String {
+    let exec = process.and_then(AgentProcess::exec_prefix);
     let exec = exec.as_deref().unwrap_or("docker exec sidecar");
     format!(
         "run the command with the agent's variables, or in its container: `{exec} sidecar {command}`"
@@ -241,7 +243,7 @@ pub(super) fn state_directory(config: &Config) -> Result<&Path, Error> {
     config.state_dir.as_deref().ok_or_else(|| Error::msg(text))
 }
 
-pub(super) fn trouble(directory: &Path, error: &io::Error) -> Error {
+pub(super) fn keys_file_error(directory: &Path, error: &io::Error) -> Error {
     let remedy = match error.kind() {
         io::ErrorKind::PermissionDenied => "; run the command as root",
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {

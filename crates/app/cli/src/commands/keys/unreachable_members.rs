@@ -6,7 +6,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use api::schema::{Host, HostState};
-use sys::text::at_most;
+use sys::text::format_list_up_to;
 use tokio::{net::TcpStream, time::timeout};
 
 use crate::terminal::text::printable;
@@ -38,7 +38,7 @@ pub(super) async fn warning(hosts: &[Host]) -> Option<String> {
         format!(
             "warning: this host cannot connect to {}, so it cannot use the services there; on each such member, open that \
              port, or set SIDECAR_ADVERTISE_IP to an address that all hosts reach and restart the agent",
-            at_most(&unreachable, NAMED_MAX)
+            format_list_up_to(&unreachable, NAMED_MAX)
         )
     })
 }

@@ -32,7 +32,7 @@ fn options(arguments: &[&str]) -> Options {
 
 async fn printed(script: Script, arguments: &[&str]) -> Result<String, Error> {
     let (agent, _heads_rx) = scripted::agent(script).await;
-    let mut output = Output::kept();
+    let mut output = Output::buffer();
     show(&agent, &options(arguments), &mut output).await?;
     Ok(output.text())
 }
@@ -64,7 +64,7 @@ async fn removed_instances_are_shown_on_request() {
 async fn instances_are_listed_with_the_apis_filters() {
     let options = options(&["web", "--host", "a b", "--status", "alive"]);
     let (agent, mut heads_rx) = scripted::agent(script(WEB)).await;
-    let mut output = Output::kept();
+    let mut output = Output::buffer();
     show(&agent, &options, &mut output).await.unwrap();
     heads_rx.recv().await.expect("the overview");
     let head = heads_rx.recv().await.unwrap();
@@ -126,7 +126,7 @@ async fn status_takes_each_shown_word_and_the_word_of_the_api() {
         ("removed", 1, 1),
     ] {
         let (agent, _heads_rx) = scripted::agent(script(&both)).await;
-        let mut terminal = Output::kept();
+        let mut terminal = Output::buffer();
         terminal.width = 200;
         show(&agent, &options(&["--status", status]), &mut terminal)
             .await

@@ -21,14 +21,14 @@ pub(super) struct BadBlock {
 
 /// Content of the file before and after the block.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Others<'a> {
+pub(super) struct SurroundingContent<'a> {
     before: &'a [u8],
     after: &'a [u8],
 }
 
-impl<'a> Others<'a> {
+impl<'a> SurroundingContent<'a> {
     /// Splits a file around the block, which may not exist yet.
-    pub(super) fn of(file: &'a [u8]) -> Result<Self, BadBlock> {
+    pub(super) fn split(file: &'a [u8]) -> Result<Self, BadBlock> {
         let bad = |line, what| Err(BadBlock { line, what });
         // Number of the line with a BEGIN that has no END yet.
         let mut open = None;
@@ -56,7 +56,7 @@ impl<'a> Others<'a> {
     /// Returns the port names that lines outside the block define for a protocol.
     pub(super) fn names(&self, protocol: &str) -> BTreeSet<String> {
         let mut names = BTreeSet::new();
-        for line in String::from_utf8_lossy(&self.with("")).lines() {
+        for line in String::from_utf8_lossy(&self.with_block("")).lines() {
             let line = line.split('#').next().unwrap_or_default();
             let mut words: Vec<&str> = line.split_whitespace().collect();
             if words.len() > 1 && words.remove(1).split('/').nth(1) == Some(protocol) {
@@ -68,7 +68,7 @@ impl<'a> Others<'a> {
 
     /// Returns the file with this block. All other content stays as it is, byte for byte, except that an unterminated
     /// last line gets a line end.
-    pub(super) fn with(&self, block: &str) -> Vec<u8> {
+    pub(super) fn with_block(&self, block: &str) -> Vec<u8> {
         let is_open = self.before.last().is_some_and(|byte| *byte != b'\n');
         let line_end: &[u8] = if is_open { b"\n" } else { b"" };
         [self.before, line_end, block.as_bytes(), self.after].concat()
@@ -102,15 +102,17 @@ mod tests {
     #[test]
     fn block_is_appended_and_then_replaced_in_place() {
         let first = block(&ports(&[("awesome-svc", 10080)]));
-        let written = Others::of(FILE.as_bytes()).unwrap().with(&first);
+        let written = SurroundingContent::split(FILE.as_bytes())
+            .unwrap()
+            .with_block(&first);
         let text = String::from_utf8(written).unwrap();
         assert_eq!(
             text,
             format!("{FILE}{BEGIN}\nawesome-svc             10080/tcp\n{END}\n")
         );
         let longer = format!("{text}added\t1/tcp");
-        let others = Others::of(longer.as_bytes()).unwrap();
-        let again = String::from_utf8(others.with(&block(&ports(&[])))).unwrap();
+        let others = SurroundingContent::split(longer.as_bytes()).unwrap();
+        let again = String::from_utf8(others.with_block(&block(&ports(&[])))).unwrap();
         assert_eq!(again, format!("{FILE}{BEGIN}\n{END}\nadded\t1/tcp"));
         let names = ["http", "www", "added"].map(str::to_owned);
         assert_eq!(others.names("tcp"), names.into());
@@ -119,7 +121,11 @@ mod tests {
 
     #[test]
     fn invalid_markers_are_reported_with_their_line() {
-        let bad = |text: &str| Others::of(text.as_bytes()).unwrap_err().to_string();
+        let bad = |text: &str| {
+            SurroundingContent::split(text.as_bytes())
+                .unwrap_err()
+                .to_string()
+        };
         assert!(bad(&format!("a\n{BEGIN}\nb\n")).starts_with("line 2 is a BEGIN without"));
         assert!(bad(&format!("{END}\n")).starts_with("line 1 is an END without"));
         let twice = format!("{BEGIN}\n{END}\n");
@@ -135,13 +141,13 @@ mod tests {
         ) {
             let mut file = before.clone();
             file.push(b'\n');
-            let mut file = Others::of(&file).unwrap().with(&block(&ports(&[("x", 1)])));
+            let mut file = SurroundingContent::split(&file).unwrap().with_block(&block(&ports(&[("x", 1)])));
             file.extend(&after);
-            let changed = Others::of(&file).unwrap().with(&block(&ports(&[(&name, 2)])));
-            let others = Others::of(&changed).unwrap();
+            let changed = SurroundingContent::split(&file).unwrap().with_block(&block(&ports(&[(&name, 2)])));
+            let others = SurroundingContent::split(&changed).unwrap();
             prop_assert_eq!(&others.before[..before.len()], &before);
             prop_assert_eq!(others.after, &after);
-            prop_assert_eq!(others.with(&block(&ports(&[(&name, 2)]))), changed.clone());
+            prop_assert_eq!(others.with_block(&block(&ports(&[(&name, 2)]))), changed.clone());
         }
     }
 }

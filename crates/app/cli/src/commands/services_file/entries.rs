@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use api::schema::{Instances, RouteObstacle, Routes};
 use catalog::{Protocol, Timestamp};
-use dns::names::named;
+use dns::names::assign_labels;
 
 /// Ports by name and protocol (`tcp` or `udp`).
 pub(super) type Ports = BTreeMap<(String, &'static str), u16>;
@@ -68,7 +68,7 @@ fn add(entries: &mut Entries, protocol: Protocol, instances: &Instances, routing
         ports_of.entry(owner).or_default().push(port);
     }
     let age = |name: &str| oldest.get(name).copied().unwrap_or(never);
-    let named = named(ports_of.keys().copied(), age);
+    let named = assign_labels(ports_of.keys().copied(), age);
     let ports = &mut entries.ports;
     for (label, service) in &named.by_label {
         let owned = &ports_of[service];

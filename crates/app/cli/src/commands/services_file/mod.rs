@@ -17,17 +17,17 @@ use std::{
     time::Duration,
 };
 
-use block::{Others, block};
+use block::{SurroundingContent, block};
 use clap::Args;
 use entries::{Entries, entries};
 use problem::{Error, Exit};
-use replace::{Replaced, replace};
+use replace::{ReplaceOutcome, replace};
 use tokio::time::timeout;
 
 use super::until_interrupted;
 use crate::{
-    api_client::{address::Connection, agent::Agent, events::Subscription},
-    terminal::output::{Notices, Output, tell},
+    api_client::{address::Connection, agent::AgentClient, events::Subscription},
+    terminal::output::{Notices, Output, print_message},
 };
 
 /// Maximum length of the file. A file with all registered ports has a quarter of it.
@@ -35,9 +35,9 @@ const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// Maximum number of attempts while other programs write to the file.
 const ATTEMPTS: usize = 5;
 /// Minimum interval between requests to the agent. Changes within it are written together.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(500);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// Maximum interval between checks of the file, since a system package may have replaced it.
-const LOOK_AT_LEAST_EVERY: Duration = Duration::from_secs(10);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -57,10 +57,10 @@ pub struct Options {
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
-    let agent = Agent::of(&options.connection)?;
+    let agent = AgentClient::from_connection(&options.connection)?;
     let Some(path) = &options.file else {
-        let entries = ask(&agent).await?;
-        entries.left_out.iter().for_each(|why| tell(why));
+        let entries = fetch_entries(&agent).await?;
+        entries.left_out.iter().for_each(|why| print_message(why));
         output.write(&block(&entries.ports))?;
         return Ok(Exit::Ok);
     };
@@ -70,13 +70,13 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         notices: Notices::default(),
     };
     if !options.watch {
-        file.update(&ask(&agent).await?)?;
+        file.update(&fetch_entries(&agent).await?)?;
         return Ok(Exit::Ok);
     }
     until_interrupted(watch(&agent, &mut file)).await
 }
 
-async fn ask(agent: &Agent) -> Result<Entries, Error> {
+async fn fetch_entries(agent: &AgentClient) -> Result<Entries, Error> {
     let overview = agent.overview().await?;
     let routes = agent.routes().await?;
     if routes.routes.is_empty() && routes.udp_routes.is_empty() && !overview.status.ready {
@@ -84,7 +84,7 @@ async fn ask(agent: &Agent) -> Result<Entries, Error> {
         let awaited = overview.status.awaited.join(", ");
         return Err(Error::msg(format!(
             "the agent at {} does not know the cluster yet; it is waiting for: {awaited}",
-            agent.place
+            agent.endpoint
         )));
     }
     let instances = agent.instances().await?;
@@ -93,11 +93,11 @@ async fn ask(agent: &Agent) -> Result<Entries, Error> {
 
 /// Keeps the file up to date until it cannot be written, or the agent permanently rejects the
 /// request.
-async fn watch(agent: &Agent, file: &mut ServicesFile<'_>) -> Result<Exit, Error> {
+async fn watch(agent: &AgentClient, file: &mut ServicesFile<'_>) -> Result<Exit, Error> {
     let mut changes = None;
     let mut trouble = Notices::default();
     loop {
-        match ask(agent).await {
+        match fetch_entries(agent).await {
             Ok(entries) => {
                 file.update(&entries)?;
                 trouble.set([]);
@@ -108,14 +108,14 @@ async fn watch(agent: &Agent, file: &mut ServicesFile<'_>) -> Result<Exit, Error
             // Until the agent responds again, the content of the file is the best one available.
             Err(failure) => trouble.set([format!("{failure}; the file is not changed")]),
         }
-        tokio::time::sleep(LOOK_AGAIN_AFTER).await;
+        tokio::time::sleep(POLL_INTERVAL_MIN).await;
         // Check the file after the timeout, even without a change event.
-        let _ = timeout(LOOK_AT_LEAST_EVERY, next_change(agent, &mut changes)).await;
+        let _ = timeout(POLL_INTERVAL_MAX, next_change(agent, &mut changes)).await;
     }
 }
 
 /// Waits until the services may have changed.
-async fn next_change(agent: &Agent, changes: &mut Option<Subscription>) {
+async fn next_change(agent: &AgentClient, changes: &mut Option<Subscription>) {
     let Some(subscription) = changes else {
         // Changes before the subscription are unknown, so update now.
         *changes = agent.changes(None).await.ok();
@@ -142,7 +142,8 @@ impl ServicesFile<'_> {
         let failed = |error: io::Error| Error::msg(format!("cannot write {path}: {error}"));
         for _ in 0..ATTEMPTS {
             let old = read(self.path).map_err(|error| Error::msg(format!("{path}: {error}")))?;
-            let others = Others::of(&old).map_err(|bad| Error::msg(format!("{path}: {bad}")))?;
+            let others = SurroundingContent::split(&old)
+                .map_err(|bad| Error::msg(format!("{path}: {bad}")))?;
             let (mut ports, mut left_out) = (entries.ports.clone(), entries.left_out.clone());
             for protocol in ["tcp", "udp"] {
                 for name in others.names(protocol) {
@@ -155,11 +156,13 @@ impl ServicesFile<'_> {
                 }
             }
             self.notices.set(left_out);
-            let new = others.with(&block(&ports));
+            let new = others.with_block(&block(&ports));
             if new == old {
                 return Ok(());
             }
-            if replace(self.path, &old, &new, self.in_place).map_err(failed)? == Replaced::Done {
+            if replace(self.path, &old, &new, self.in_place).map_err(failed)?
+                == ReplaceOutcome::Done
+            {
                 return Ok(());
             }
         }
@@ -207,7 +210,7 @@ mod tests {
     #[tokio::test]
     async fn names_are_printed_and_written_next_to_other_lines() {
         let (agent, _heads_rx) = scripted::agent(script(ROUTES)).await;
-        let mut output = Output::kept();
+        let mut output = Output::buffer();
         let options = Options {
             file: None,
             watch: false,
@@ -228,14 +231,14 @@ mod tests {
             in_place: false,
             notices: Notices::default(),
         };
-        file.update(&ask(&agent).await.unwrap()).unwrap();
+        file.update(&fetch_entries(&agent).await.unwrap()).unwrap();
         let written = fs::read_to_string(&path).unwrap();
         assert!(written.starts_with(theirs) && written.contains("\nweb "));
         assert!(!written.contains("10123"), "{written}");
         assert!(written.contains(" 10124/udp\n"), "{written}");
         assert_eq!(file.notices.0.len(), 1);
         fs::remove_file(&path).unwrap();
-        file.update(&ask(&agent).await.unwrap()).unwrap();
+        file.update(&fetch_entries(&agent).await.unwrap()).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), printed);
     }
 
@@ -250,7 +253,7 @@ mod tests {
             in_place: false,
             connection: scripted::connection(&agent),
         };
-        let outcome = run(&options, &mut Output::kept()).await;
+        let outcome = run(&options, &mut Output::buffer()).await;
         let failure = outcome.unwrap_err().to_string();
         assert!(failure.ends_with("it is waiting for: join"), "{failure}");
         assert_eq!(fs::read_to_string(&file).unwrap(), "ntp 123/tcp\n");

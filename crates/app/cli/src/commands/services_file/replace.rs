@@ -15,14 +15,19 @@ use sys::files::draft::{DEFAULT_MODE, Draft};
 
 /// Outcome of a replacement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Replaced {
+pub(super) enum ReplaceOutcome {
     Done,
     /// Another program has written to the file since it was read.
-    Overtaken,
+    ConcurrentWrite,
 }
 
 /// Replaces `old` with `new`. With `in_place` the file keeps its inode, for containers that have it mounted.
-pub(super) fn replace(path: &Path, old: &[u8], new: &[u8], in_place: bool) -> io::Result<Replaced> {
+pub(super) fn replace(
+    path: &Path,
+    old: &[u8],
+    new: &[u8],
+    in_place: bool,
+) -> io::Result<ReplaceOutcome> {
     // Replace the target of a symbolic link, not the link.
     let path = fs::canonicalize(path)?;
     if !in_place {
@@ -33,11 +38,11 @@ pub(super) fn replace(path: &Path, old: &[u8], new: &[u8], in_place: bool) -> io
     }
     let file = File::options().read(true).write(true).open(&path)?;
     if fs::read(&path)? != old {
-        return Ok(Replaced::Overtaken);
+        return Ok(ReplaceOutcome::ConcurrentWrite);
     }
     overwrite(&file, old, new)?;
     file.sync_all()?;
-    Ok(Replaced::Done)
+    Ok(ReplaceOutcome::Done)
 }
 
 /// Returns whether the error allows a write in place: a mounted file is busy, and a directory may be read-only
@@ -52,7 +57,7 @@ fn cannot_be_renamed(error: &io::Error) -> bool {
     )
 }
 
-fn by_rename(path: &Path, old: &[u8], new: &[u8]) -> io::Result<Replaced> {
+fn by_rename(path: &Path, old: &[u8], new: &[u8]) -> io::Result<ReplaceOutcome> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let fresh = path.with_file_name(format!(".{name}.sidecar-{}", std::process::id()));
     let before = fs::metadata(path)?;
@@ -61,10 +66,10 @@ fn by_rename(path: &Path, old: &[u8], new: &[u8]) -> io::Result<Replaced> {
     draft.copy_owner(&before)?;
     draft.write(new)?;
     if fs::read(path)? != old {
-        return Ok(Replaced::Overtaken);
+        return Ok(ReplaceOutcome::ConcurrentWrite);
     }
-    draft.put_in_place(path)?;
-    Ok(Replaced::Done)
+    draft.persist(path)?;
+    Ok(ReplaceOutcome::Done)
 }
 
 /// Writes the changed part in one call, padded with empty lines up to the old length, and then truncates the file.
@@ -94,7 +99,7 @@ mod tests {
         std::os::unix::fs::symlink("services", &link).unwrap();
         let before = fs::metadata(&file).unwrap().ino();
         let done = replace(&link, b"old\n", b"new\n", false).unwrap();
-        assert_eq!(done, Replaced::Done);
+        assert_eq!(done, ReplaceOutcome::Done);
         assert_eq!(fs::read(&file).unwrap(), b"new\n");
         let after = fs::metadata(&file).unwrap();
         assert_eq!(after.permissions().mode() & 0o777, 0o640);
@@ -112,7 +117,10 @@ mod tests {
         let contents = ["a\nbb\n", "a\nccc\nd\n", "a\n", "", "x\n"];
         for pair in contents.windows(2) {
             let (old, new) = (pair[0].as_bytes(), pair[1].as_bytes());
-            assert_eq!(replace(&file, old, new, true).unwrap(), Replaced::Done);
+            assert_eq!(
+                replace(&file, old, new, true).unwrap(),
+                ReplaceOutcome::Done
+            );
             assert_eq!(fs::read(&file).unwrap(), new);
         }
         assert_eq!(fs::metadata(&file).unwrap().ino(), before);
@@ -125,7 +133,7 @@ mod tests {
         fs::write(&file, "theirs\n").unwrap();
         for in_place in [false, true] {
             let done = replace(&file, b"old\n", b"new\n", in_place).unwrap();
-            assert_eq!(done, Replaced::Overtaken);
+            assert_eq!(done, ReplaceOutcome::ConcurrentWrite);
         }
         assert_eq!(fs::read(&file).unwrap(), b"theirs\n");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);

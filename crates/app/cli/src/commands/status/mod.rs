@@ -14,10 +14,10 @@ use api::schema::{ClusterProblems, Hosts, Instances, Services, encode};
 use clap::Args;
 use problem::{Error, Exit, Problem};
 
-use self::report::{Documents, Report};
-use super::{services::failed_checks, traffic::Failing};
+use self::report::{Report, StatusInputs};
+use super::{services::failed_checks, traffic::FailingTraffic};
 use crate::{
-    api_client::{address::Connection, agent::Agent, staleness},
+    api_client::{address::Connection, agent::AgentClient, staleness},
     terminal::output::Output,
 };
 
@@ -32,7 +32,7 @@ pub struct Options {
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
-    let agent = Agent::of(&options.connection)?;
+    let agent = AgentClient::from_connection(&options.connection)?;
     let mut documents = Box::pin(read(&agent)).await?;
     documents.checks = failed_checks(
         &agent,
@@ -41,9 +41,12 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         &documents.instances,
     )
     .await;
-    let report = Report::of(&documents, &agent.place);
+    let report = Report::build(&documents, &agent.endpoint);
     if options.json {
-        output.json(&staleness::marked(&encode(&report), &documents.overview))?;
+        output.json(&staleness::mark_if_stale(
+            &encode(&report),
+            &documents.overview,
+        ))?;
     } else {
         let lines = screen::lines(&report, output);
         output.lines(&lines)?;
@@ -53,17 +56,17 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 
 /// Returns the warning with which `doctor` refers to `sidecar status`, if the cluster has problems
 /// beyond those of the agent's host.
-pub(super) async fn referral(agent: &Agent) -> Option<Problem> {
-    report::referral(&Box::pin(read(agent)).await.ok()?)
+pub(super) async fn cluster_warning(agent: &AgentClient) -> Option<Problem> {
+    report::cluster_warning(&Box::pin(read(agent)).await.ok()?)
 }
 
 /// Fetches everything except the descriptions of failed health checks.
-async fn read(agent: &Agent) -> Result<Documents, Error> {
+async fn read(agent: &AgentClient) -> Result<StatusInputs, Error> {
     // Fetch these first: they wait for unresponsive hosts, and the catalog may change meanwhile.
     let (local, cluster, failing) = tokio::join!(
-        agent.probed(),
+        agent.probed_local_status(),
         agent.cluster_problems(),
-        Failing::examine(agent)
+        FailingTraffic::fetch_fully(agent)
     );
     let local = local?;
     let overview = agent.overview().await?;
@@ -78,7 +81,7 @@ async fn read(agent: &Agent) -> Result<Documents, Error> {
             ..ClusterProblems::default()
         })
     });
-    Ok(Documents {
+    Ok(StatusInputs {
         overview,
         local,
         cluster: cluster.unwrap_or_default(),

@@ -12,19 +12,19 @@ use api::schema::{
 use discovery::SourceName;
 use keys::problems::{INVITE, INVITE_AND_JOIN};
 use net::bind_address::reachable_ip;
-use problem::{Code, Finding, Problem, Severity, shell_word};
+use problem::{Code, Finding, Problem, Severity, shell_quote};
 use serde::Serialize;
-use sys::text::counted;
+use sys::text::pluralize;
 
 use crate::{
-    api_client::address::Place,
-    commands::{projects, services, traffic::Failing},
-    terminal::text::{age, some_of},
+    api_client::address::AgentEndpoint,
+    commands::{projects, services, traffic::FailingTraffic},
+    terminal::text::{abbreviated_list, age},
 };
 
 /// All API responses that `sidecar status` has fetched.
 #[derive(Debug, Default)]
-pub(super) struct Documents {
+pub(super) struct StatusInputs {
     pub(super) overview: Overview,
     pub(super) local: Local,
     pub(super) cluster: ClusterProblems,
@@ -33,12 +33,12 @@ pub(super) struct Documents {
     pub(super) hosts: Vec<Host>,
     /// Description of a failed health check, by service.
     pub(super) checks: HashMap<String, String>,
-    pub(super) failing: Failing,
+    pub(super) failing: FailingTraffic,
     /// Addresses to which the APIs of this machine's agents are bound.
     pub(super) bound: Vec<SocketAddr>,
 }
 
-impl Documents {
+impl StatusInputs {
     /// Whether a running deploy explains why a service lacks instances.
     fn is_being_replaced(&self, name: &str) -> bool {
         self.cluster.replacing.contains(name)
@@ -47,7 +47,7 @@ impl Documents {
     fn down(&self) -> Vec<String> {
         let mut names = self.failing.down(&self.services);
         names.retain(|name| {
-            !self.is_being_replaced(name) || self.failing.of_service(name).is_some()
+            !self.is_being_replaced(name) || self.failing.describe_service(name).is_some()
         });
         names
     }
@@ -77,8 +77,8 @@ pub(super) struct Report<'a> {
 }
 
 impl<'a> Report<'a> {
-    pub(super) fn of(documents: &'a Documents, place: &Place) -> Self {
-        let Documents {
+    pub(super) fn build(documents: &'a StatusInputs, place: &AgentEndpoint) -> Self {
+        let StatusInputs {
             overview, services, ..
         } = documents;
         let own = documents.hosts.iter().find(|host| host.own);
@@ -92,13 +92,14 @@ impl<'a> Report<'a> {
             .into_iter()
             .partition(|entry| entry.problem.severity == Severity::Failed);
         // A Docker outage on any host causes other failures, such as services that are down.
-        problems.sort_by_key(|entry| entry.problem.part != SourceName::Docker.part());
+        problems.sort_by_key(|entry| entry.problem.part != SourceName::Docker.component());
         problems.extend(warnings);
         let next_step = problems.first().map(next_step);
         let problems: Vec<Problem> = problems.into_iter().map(with_hosts).collect();
         let needs_hint = |name: &str| {
-            let names_host =
-                |problem: &Problem| problem.part == routes::MODE_PART && problem.subject == name;
+            let names_host = |problem: &Problem| {
+                problem.part == routes::MODE_COMPONENT && problem.subject == name
+            };
             documents.failing.has_calls(name) && !problems.iter().any(names_host)
         };
         let notes = documents.cluster.notes.iter();
@@ -125,27 +126,32 @@ impl<'a> Report<'a> {
         Self {
             overview,
             address: own.and_then(|host| host.address.as_deref()),
-            page: page(place, own.and_then(Host::ip), documents),
+            page: web_ui_url(place, own.and_then(Host::ip), documents),
             up: count(Condition::Up),
             degraded: count(Condition::Degraded),
             down: documents.down().len(),
             projects: hosts_by_project(documents),
             problems: problems.into_iter().map(Finding::from).collect(),
             next_step,
-            hints: Vec::from_iter(hints.into_iter().map(|hint| Finding::from(hint).passed())),
+            hints: Vec::from_iter(
+                hints
+                    .into_iter()
+                    .map(|hint| Finding::from(hint).into_passed()),
+            ),
         }
     }
 }
 
 /// Summarises, in one warning, the problems that this host's agent has not registered itself.
-pub(super) fn referral(documents: &Documents) -> Option<Problem> {
-    let count =
-        of_hosts(documents).len() + of_services(documents).len() + of_members(documents).count();
+pub(super) fn cluster_warning(documents: &StatusInputs) -> Option<Problem> {
+    let count = host_state_problems(documents).len()
+        + service_problems(documents).len()
+        + member_problems(documents).count();
     let what = match &documents.down()[..] {
         [] if count == 0 => return None,
-        [] => format!("the cluster has {}", counted(count, "problem")),
+        [] => format!("the cluster has {}", pluralize(count, "problem")),
         [name] => format!("service {name} is down"),
-        names => format!("services are down: {}", some_of(names)),
+        names => format!("services are down: {}", abbreviated_list(names)),
     };
     Some(Problem::warning("cluster", what).run("sidecar status"))
 }
@@ -166,32 +172,32 @@ fn next_step(ClusterProblem { hosts, problem }: &ClusterProblem) -> String {
 
 fn with_hosts(ClusterProblem { hosts, mut problem }: ClusterProblem) -> Problem {
     if !hosts.is_empty() {
-        problem.what = format!("on {}: {}", some_of(&hosts), problem.what);
+        problem.what = format!("on {}: {}", abbreviated_list(&hosts), problem.what);
     }
     problem
 }
 
 /// Returns the web UI's URL. The user's browser is seldom on the agent's host, so prefers the
 /// host's own address to loopback if the API listens on it.
-fn page(place: &Place, own: Option<IpAddr>, documents: &Documents) -> String {
+fn web_ui_url(place: &AgentEndpoint, own: Option<IpAddr>, documents: &StatusInputs) -> String {
     let is_open =
         |bound: &&SocketAddr| bound.ip().is_unspecified() && bound.port() == place.address.port;
     let own = own.filter(|_| place.is_this_host());
     match documents.bound.iter().find(is_open).zip(own) {
         Some((bound, own)) => place
-            .on(&reachable_ip(bound.ip(), own).to_string())
+            .with_host(&reachable_ip(bound.ip(), own).to_string())
             .url("/ui/"),
         None => place.url("/ui/"),
     }
 }
 
-fn hosts_by_project(documents: &Documents) -> BTreeMap<&str, BTreeMap<&str, BTreeSet<&str>>> {
+fn hosts_by_project(documents: &StatusInputs) -> BTreeMap<&str, BTreeMap<&str, BTreeSet<&str>>> {
     let mut projects = BTreeMap::<_, BTreeMap<_, BTreeSet<_>>>::new();
     let services = documents
         .services
         .iter()
         .filter(|service| service.condition() != Condition::Idle);
-    for (project, name) in services.filter_map(projects::split) {
+    for (project, name) in services.filter_map(projects::split_project_name) {
         projects
             .entry(project)
             .or_default()
@@ -223,20 +229,20 @@ fn hosts_by_project(documents: &Documents) -> BTreeMap<&str, BTreeMap<&str, BTre
 }
 
 /// Returns the problems, each cause before its effects: this host, other hosts, services.
-fn problems(documents: &Documents) -> Vec<ClusterProblem> {
+fn problems(documents: &StatusInputs) -> Vec<ClusterProblem> {
     let status = &documents.overview.status;
     let unready = (!status.ready).then(|| {
         Problem::failed("agent", "the agent is not ready")
             .because(format!("it is waiting for: {}", status.awaited.join(", ")))
     });
     // Rank a stale catalog as a failure, so that it precedes everything that it makes unreliable.
-    let stale = status.staleness().map(|stale| Problem {
+    let stale = status.staleness_warning().map(|stale| Problem {
         severity: Severity::Failed,
         ..stale
     });
     let mut problems = Vec::from_iter(stale.or(unready));
     let own = documents.local.problems.iter();
-    let own = own.filter(|own| !is_in_line_of_service(own, documents));
+    let own = own.filter(|own| !is_redundant_check_warning(own, documents));
     let (failures, warnings): (Vec<_>, Vec<_>) = own
         .cloned()
         .partition(|own| own.severity == Severity::Failed);
@@ -246,29 +252,29 @@ fn problems(documents: &Documents) -> Vec<ClusterProblem> {
         .into_iter()
         .partition(|own| own.part == "seeds" || own.code == Some(Code::MissingService));
     problems.extend(failures);
-    problems.extend(of_hosts(documents));
+    problems.extend(host_state_problems(documents));
     problems.extend(effects);
     let mut problems: Vec<ClusterProblem> = problems.into_iter().map(Into::into).collect();
     let of_members = |severity| {
-        of_members(documents)
+        member_problems(documents)
             .filter(move |entry| entry.problem.severity == severity)
             .cloned()
     };
     problems.extend(of_members(Severity::Failed));
-    problems.extend(of_services(documents).into_iter().map(Into::into));
+    problems.extend(service_problems(documents).into_iter().map(Into::into));
     problems.extend(warnings.into_iter().map(Into::into));
     problems.extend(of_members(Severity::Warning));
     problems
 }
 
-fn of_members(documents: &Documents) -> impl Iterator<Item = &ClusterProblem> {
+fn member_problems(documents: &StatusInputs) -> impl Iterator<Item = &ClusterProblem> {
     let reported = documents.cluster.problems.iter();
-    reported.filter(|entry| !is_in_line_of_service(&entry.problem, documents))
+    reported.filter(|entry| !is_redundant_check_warning(&entry.problem, documents))
 }
 
 /// Whether a warning about an unhealthy instance adds nothing to the line about its service or
 /// about a running deploy.
-fn is_in_line_of_service(problem: &Problem, documents: &Documents) -> bool {
+fn is_redundant_check_warning(problem: &Problem, documents: &StatusInputs) -> bool {
     if problem.part != "check" || problem.severity == Severity::Failed {
         return false;
     }
@@ -294,11 +300,12 @@ fn is_in_line_of_service(problem: &Problem, documents: &Documents) -> bool {
     })
 }
 
-fn of_hosts(documents: &Documents) -> Vec<Problem> {
+fn host_state_problems(documents: &StatusInputs) -> Vec<Problem> {
     let with_state =
         |state| Vec::from_iter(documents.hosts.iter().filter(|host| host.state == state));
-    let names =
-        |hosts: &[&Host]| some_of(&Vec::from_iter(hosts.iter().map(|host| host.name.clone())));
+    let names = |hosts: &[&Host]| {
+        abbreviated_list(&Vec::from_iter(hosts.iter().map(|host| host.name.clone())))
+    };
     let mut problems = Vec::new();
     match &with_state(HostState::Dead)[..] {
         [] => {}
@@ -317,7 +324,7 @@ fn of_hosts(documents: &Documents) -> Vec<Problem> {
             );
         }
         hosts => {
-            let what = format!("{} are dead", counted(hosts.len(), "host"));
+            let what = format!("{} are dead", pluralize(hosts.len(), "host"));
             problems.push(Problem::failed("hosts", what).because(names(hosts)));
         }
     }
@@ -335,14 +342,14 @@ fn of_hosts(documents: &Documents) -> Vec<Problem> {
         .collect()
 }
 
-fn of_services(documents: &Documents) -> Vec<Problem> {
-    let Documents {
+fn service_problems(documents: &StatusInputs) -> Vec<Problem> {
+    let StatusInputs {
         services, failing, ..
     } = documents;
     let about = |name: &str, problem: Problem| {
         problem
             .about(name)
-            .run(format!("sidecar explain {}", shell_word(name)))
+            .run(format!("sidecar explain {}", shell_quote(name)))
     };
     let causes = |service: &ServiceSummary| {
         services::causes(service, documents.checks.get(&service.name), failing)
@@ -362,7 +369,7 @@ fn of_services(documents: &Documents) -> Vec<Problem> {
     {
         let name = &service.name;
         let problem = match service.condition() {
-            _ if failing.of_service(name).is_some() => {
+            _ if failing.describe_service(name).is_some() => {
                 Problem::failed("calls", format!("{name} is failing"))
             }
             Condition::Degraded if !documents.is_being_replaced(name) => {

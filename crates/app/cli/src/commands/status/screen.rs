@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use problem::Finding;
-use sys::text::counted;
+use sys::text::pluralize;
 
 use super::report::Report;
 use crate::terminal::{
     finding::sign,
     output::{Colour, Output},
-    text::{age, printable, printable_message, some_of},
-    wrap::{columns, wrapped},
+    text::{abbreviated_list, age, printable, printable_message},
+    wrap::{display_width, wrapped},
 };
 
 /// Rows available in a 24-row terminal, which also shows the typed command and the next prompt.
@@ -85,7 +85,7 @@ fn head(report: &Report<'_>, output: &Output) -> Vec<String> {
     let mut cluster = format!(
         "{}: {} alive",
         overview.cluster_name,
-        counted(hosts.alive, "host")
+        pluralize(hosts.alive, "host")
     );
     for (count, state) in [(hosts.suspect, "suspect"), (hosts.dead, "dead")] {
         cluster.extend((count > 0).then(|| format!(", {count} {state}")));
@@ -131,7 +131,7 @@ fn projects(report: &Report<'_>) -> Vec<String> {
         for (name, hosts) in services {
             let hosts = match Vec::from_iter(hosts.iter().copied().map(str::to_owned)) {
                 hosts if hosts.is_empty() => "no host".to_owned(),
-                hosts => some_of(&hosts),
+                hosts => abbreviated_list(&hosts),
             };
             by_hosts.entry(hosts).or_default().push((*name).to_owned());
         }
@@ -168,7 +168,7 @@ fn rows(lines: &[String], width: usize) -> usize {
         let wrapped = wrapped(line, width);
         wrapped
             .lines()
-            .map(|row| columns(row).div_ceil(width))
+            .map(|row| display_width(row).div_ceil(width))
             .sum::<usize>()
     };
     lines.iter().map(of_line).sum()

@@ -56,11 +56,11 @@ fn script(projects: usize) -> Script {
 async fn printed(script: Script, json: bool) -> String {
     let (agent, _heads_rx) = scripted::agent(script).await;
     let connection = scripted::connection(&agent);
-    let mut output = Output::kept();
+    let mut output = Output::buffer();
     output.width = 80;
     let outcome = run(&Options { connection, json }, &mut output).await;
     assert_eq!(outcome, Ok(Exit::Ok));
-    output.text().replace(&agent.place.to_string(), "AGENT")
+    output.text().replace(&agent.endpoint.to_string(), "AGENT")
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use compose::output::{self, BUILD, PULL, STAND_IN, Sign, StepLine};
+use compose::output::{self, BUILD, PULL, STAND_IN, StepLine, StepStatus};
 
 use super::Outcome;
 
@@ -10,7 +10,7 @@ use super::Outcome;
 const ROWS_MAX: usize = 2000;
 
 #[derive(Debug, Default)]
-pub(super) struct Board {
+pub(super) struct ProgressBoard {
     /// The rows, in the order of their first steps.
     rows: Vec<Row>,
     /// Pairs of host and a line saying what it is waiting for between steps, kept until its next
@@ -34,7 +34,7 @@ struct Row {
     failure: Option<String>,
 }
 
-impl Board {
+impl ProgressBoard {
     pub(super) fn is_empty(&self) -> bool {
         self.rows.is_empty() && self.waits.is_empty()
     }
@@ -122,32 +122,32 @@ fn subject_of_row(service: &str) -> String {
 impl Row {
     fn update(&mut self, step: &StepLine<'_>, now: Instant) {
         step.text.clone_into(&mut self.text);
-        if step.sign == Sign::Running {
+        if step.sign == StepStatus::Running {
             self.running_since = now.checked_sub(step.time).or(Some(now));
             return;
         }
         self.running_since = None;
         self.steps += 1;
         self.time = self.time.saturating_add(step.time);
-        if step.sign == Sign::Failed {
+        if step.sign == StepStatus::Failed {
             self.failure.get_or_insert_with(|| self.text.clone());
         }
     }
 
     fn line(&self, now: Instant, outcome: Option<Outcome>) -> String {
         let (sign, text) = match (outcome, self.running_since, &self.failure) {
-            (None, Some(_), _) => (Sign::Running, &*self.text),
+            (None, Some(_), _) => (StepStatus::Running, &*self.text),
             // Show "done": the last of several steps, such as stopping the old container, does not
             // summarise them.
-            (Some(Outcome::Success), _, _) if self.steps > 1 => (Sign::Done, "done"),
-            (_, _, Some(failure)) => (Sign::Failed, &**failure),
-            (Some(Outcome::Failure), Some(_), None) => (Sign::Failed, &*self.text),
-            _ => (Sign::Done, &*self.text),
+            (Some(Outcome::Success), _, _) if self.steps > 1 => (StepStatus::Done, "done"),
+            (_, _, Some(failure)) => (StepStatus::Failed, &**failure),
+            (Some(Outcome::Failure), Some(_), None) => (StepStatus::Failed, &*self.text),
+            _ => (StepStatus::Done, &*self.text),
         };
         let running = self
             .running_since
             .map_or(Duration::ZERO, |since| now.duration_since(since));
-        output::step(
+        output::format_step(
             sign,
             self.time.saturating_add(running),
             &format!("{}: {text}", self.subject),

@@ -3,22 +3,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use compose::output::{self, NO_REQUESTS, NOTE, Sign, StepLine, WARNING, WATCH_CALLS};
+use compose::output::{self, NO_REQUESTS, NOTE, StepLine, StepStatus, WARNING, WATCH_CALLS};
 
 /// Maximum number of lines and services that are remembered. Later ones are printed as they come.
 const REMEMBERED_MAX: usize = 10_000;
 
 #[derive(Debug, Default)]
-pub(super) struct Filter {
+pub(super) struct RepeatFilter {
     /// The lines already printed. A warning is tracked per host, where the user has to act; a note
     /// once for all hosts.
-    said: BTreeSet<(Option<String>, String)>,
+    printed: BTreeSet<(Option<String>, String)>,
     /// The result of watching each service's traffic, by service.
-    watches: BTreeMap<String, Watch>,
+    watches: BTreeMap<String, TrafficWatch>,
 }
 
 #[derive(Debug)]
-enum Watch {
+enum TrafficWatch {
     /// The service saw requests on at least one host.
     Called,
     Idle {
@@ -27,16 +27,16 @@ enum Watch {
     },
 }
 
-impl Filter {
+impl RepeatFilter {
     /// Returns the line to show, if any.
     pub(super) fn pass(&mut self, host: &str, line: &str) -> Option<String> {
-        if self.said.len() + self.watches.len() >= REMEMBERED_MAX {
+        if self.printed.len() + self.watches.len() >= REMEMBERED_MAX {
             return Some(line.to_owned());
         }
         if line.starts_with(WARNING) || line.starts_with(NOTE) {
             let host = line.starts_with(WARNING).then(|| host.to_owned());
             return self
-                .said
+                .printed
                 .insert((host, line.to_owned()))
                 .then(|| line.to_owned());
         }
@@ -51,20 +51,20 @@ impl Filter {
             .text
             .strip_prefix(WATCH_CALLS)?
             .trim_start_matches(": ");
-        let is_idle = step.sign == Sign::Inconclusive && reason.starts_with(NO_REQUESTS);
-        for service in step.services().filter(|_| step.sign != Sign::Running) {
-            let idle = || Watch::Idle {
+        let is_idle = step.sign == StepStatus::Inconclusive && reason.starts_with(NO_REQUESTS);
+        for service in step.services().filter(|_| step.sign != StepStatus::Running) {
+            let idle = || TrafficWatch::Idle {
                 reason: reason.to_owned(),
                 hosts: BTreeSet::new(),
             };
             match self.watches.entry(service.to_owned()).or_insert_with(idle) {
-                Watch::Idle { hosts, .. } if is_idle => drop(hosts.insert(host.to_owned())),
-                watch => *watch = Watch::Called,
+                TrafficWatch::Idle { hosts, .. } if is_idle => drop(hosts.insert(host.to_owned())),
+                watch => *watch = TrafficWatch::Called,
             }
         }
         is_idle.then(|| {
-            output::step(
-                Sign::Done,
+            output::format_step(
+                StepStatus::Done,
                 step.time,
                 &format!("{}: {WATCH_CALLS}", step.subject),
             )
@@ -75,7 +75,7 @@ impl Filter {
     pub(super) fn last_lines(&self) -> Vec<(String, String)> {
         let mut by_reason = BTreeMap::<&str, (BTreeSet<&str>, Vec<&str>)>::new();
         for (service, watch) in &self.watches {
-            if let Watch::Idle { reason, hosts } = watch {
+            if let TrafficWatch::Idle { reason, hosts } = watch {
                 let (all_hosts, services) = by_reason.entry(reason).or_default();
                 all_hosts.extend(hosts.iter().map(String::as_str));
                 services.push(service);
@@ -84,7 +84,7 @@ impl Filter {
         let lines = by_reason.into_iter().map(|(reason, (hosts, services))| {
             (
                 Vec::from_iter(hosts).join(", "),
-                output::note(&format!("{}: {reason}", services.join(", "))),
+                output::format_note(&format!("{}: {reason}", services.join(", "))),
             )
         });
         lines.collect()

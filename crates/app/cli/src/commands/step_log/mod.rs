@@ -14,15 +14,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use compose::output::{Sign, StepLine, WARNING};
+use compose::output::{StepLine, StepStatus, WARNING};
 use sys::lock;
 
-use self::{board::Board, filter::Filter};
+use self::{board::ProgressBoard, filter::RepeatFilter};
 use crate::terminal::{
     live,
     output::{Colour, Output},
     text::printable_log,
-    wrap::columns,
+    wrap::display_width,
 };
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
@@ -37,7 +37,7 @@ pub(super) enum Outcome {
 }
 
 impl Outcome {
-    pub(super) fn of<T, E>(result: &Result<T, E>) -> Self {
+    pub(super) fn from_result<T, E>(result: &Result<T, E>) -> Self {
         if result.is_ok() {
             Self::Success
         } else {
@@ -48,20 +48,20 @@ impl Outcome {
 
 #[derive(Debug, Default)]
 struct StepLog {
-    filter: Filter,
+    filter: RepeatFilter,
     /// The live display; `None` for a pipe.
-    board: Option<Board>,
+    board: Option<ProgressBoard>,
 }
 
 /// Guard that routes lines through the log while it exists. Dropping it closes the log as a
 /// failure.
 #[derive(Debug)]
-pub(super) struct Open(());
+pub(super) struct LogGuard(());
 
-pub(super) fn open() -> Open {
+pub(super) fn open() -> LogGuard {
     let is_live = Output::stdout().can_redraw();
     *lock(&LOG) = Some(StepLog {
-        board: is_live.then(Board::default),
+        board: is_live.then(ProgressBoard::default),
         ..StepLog::default()
     });
     if is_live {
@@ -71,10 +71,10 @@ pub(super) fn open() -> Open {
             }
         });
     }
-    Open(())
+    LogGuard(())
 }
 
-impl Open {
+impl LogGuard {
     /// Prints the final state. Later lines are printed as they come.
     pub(super) fn close(&self, outcome: Outcome) {
         let mut log = lock(&LOG);
@@ -89,7 +89,7 @@ impl Open {
     }
 }
 
-impl Drop for Open {
+impl Drop for LogGuard {
     fn drop(&mut self) {
         self.close(Outcome::Failure);
     }
@@ -100,7 +100,7 @@ impl Drop for Open {
 pub(super) fn print(host: &str, line: &str) {
     let (mut log, line) = (lock(&LOG), printable_log(line));
     let line = match &mut *log {
-        Some(log) => log.take(host, &line, Instant::now()),
+        Some(log) => log.process_line(host, &line, Instant::now()),
         None => Some(line),
     };
     if let Some(line) = line.filter(|line| !line.is_empty()) {
@@ -111,7 +111,7 @@ pub(super) fn print(host: &str, line: &str) {
 impl StepLog {
     /// Processes a line. Returns it if it should be printed permanently, not just shown on the
     /// board.
-    fn take(&mut self, host: &str, line: &str, now: Instant) -> Option<String> {
+    fn process_line(&mut self, host: &str, line: &str, now: Instant) -> Option<String> {
         let line = self.filter.pass(host, line)?;
         let Some(board) = self.board.as_mut().filter(|board| !board.is_full()) else {
             return Some(line);
@@ -119,9 +119,9 @@ impl StepLog {
         match StepLine::parse(&line) {
             Some(step) => {
                 board.add(host, &step, now);
-                (step.sign == Sign::Inconclusive).then_some(line)
+                (step.sign == StepStatus::Inconclusive).then_some(line)
             }
-            None if line.starts_with(Sign::Running.as_str()) => {
+            None if line.starts_with(StepStatus::Running.as_str()) => {
                 board.set_wait(host, &line);
                 None
             }
@@ -153,7 +153,9 @@ fn redraw() -> bool {
         let lines = aligned(board.lines(Instant::now(), live::lines_max()))
             .into_iter()
             .map(|(host, line)| {
-                let room = output.width.saturating_sub(columns(&prefix(&host)) + 1);
+                let room = output
+                    .width
+                    .saturating_sub(display_width(&prefix(&host)) + 1);
                 prefix(&host) + &painted(&shortened(&line, room), &output)
             });
         live::draw(&Vec::from_iter(lines));
@@ -176,7 +178,7 @@ fn aligned(lines: Vec<(&str, String)>) -> Vec<(String, String)> {
 
 fn shortened(line: &str, width: usize) -> String {
     let mut short = String::from_iter(line.replace('\t', " ").chars().take(width));
-    while columns(&short) > width {
+    while display_width(&short) > width {
         short.pop();
     }
     short
@@ -192,9 +194,9 @@ fn prefix(host: &str) -> String {
 
 fn painted(line: &str, output: &Output) -> String {
     let colours = [
-        (Sign::Done.as_str(), Colour::Green),
-        (Sign::Failed.as_str(), Colour::Red),
-        (Sign::Inconclusive.as_str(), Colour::Yellow),
+        (StepStatus::Done.as_str(), Colour::Green),
+        (StepStatus::Failed.as_str(), Colour::Red),
+        (StepStatus::Inconclusive.as_str(), Colour::Yellow),
         (WARNING, Colour::Yellow),
     ];
     let painted = colours

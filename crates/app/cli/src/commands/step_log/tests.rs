@@ -36,7 +36,7 @@ fn text<H: AsRef<str>>(lines: impl IntoIterator<Item = (H, String)>) -> String {
 }
 
 /// Returns the log after the deploy's lines, and what has stayed on the screen.
-fn run(board: Option<Board>, now: Instant) -> (StepLog, String) {
+fn run(board: Option<ProgressBoard>, now: Instant) -> (StepLog, String) {
     let mut log = StepLog {
         board,
         ..StepLog::default()
@@ -44,7 +44,7 @@ fn run(board: Option<Board>, now: Instant) -> (StepLog, String) {
     let printed = text(
         DEPLOY
             .into_iter()
-            .filter_map(|(host, line)| Some((host, log.take(host, line, now)?))),
+            .filter_map(|(host, line)| Some((host, log.process_line(host, line, now)?))),
     );
     (log, printed)
 }
@@ -73,7 +73,7 @@ fn pipe_gets_each_step_and_each_fact_once() {
 #[test]
 fn terminal_gets_one_line_per_service_and_host() {
     let now = Instant::now();
-    let (log, printed) = run(Some(Board::default()), now);
+    let (log, printed) = run(Some(ProgressBoard::default()), now);
     let later = now + Duration::from_secs(2);
     let screens = [
         printed,
@@ -121,9 +121,9 @@ fn terminal_gets_one_line_per_service_and_host() {
 #[test]
 fn low_terminal_keeps_what_is_running() {
     let now = Instant::now();
-    let (mut log, _) = run(Some(Board::default()), now);
+    let (mut log, _) = run(Some(ProgressBoard::default()), now);
     assert_eq!(
-        log.take("two", "… files: uploading 3 files (151.0 MB)", now),
+        log.process_line("two", "… files: uploading 3 files (151.0 MB)", now),
         None
     );
     expect![[r#"

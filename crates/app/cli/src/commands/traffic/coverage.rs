@@ -3,15 +3,15 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use api::{
-    durations::span,
+    durations::format_duration,
     schema::{TrafficHost, TrafficSummary},
 };
 
-use crate::terminal::text::{printable, some_of};
+use crate::terminal::text::{abbreviated_list, printable};
 
 /// The statistics that a command shows in addition to rates and errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Figures {
+pub(crate) enum StatsKind {
     Latency,
     Callers,
 }
@@ -34,7 +34,7 @@ pub(crate) fn no_calls(summary: &TrafficSummary) -> String {
 }
 
 /// Names the hosts whose statistics are missing or incomplete, the largest gaps first.
-pub(crate) fn gaps(summary: &TrafficSummary, figures: Figures) -> Vec<String> {
+pub(crate) fn gaps(summary: &TrafficSummary, figures: StatsKind) -> Vec<String> {
     let hosts = &summary.hosts;
     let mut lines = grouped(hosts, |host| {
         Some(format!("no figures: {}", host.missing.as_ref()?))
@@ -45,10 +45,10 @@ pub(crate) fn gaps(summary: &TrafficSummary, figures: Figures) -> Vec<String> {
             host.trouble.as_ref()?
         ))
     }));
-    lines.extend(started_since(summary));
+    lines.extend(partial_window_note(summary));
     lines.extend(grouped(hosts, |host| match figures {
-        Figures::Latency if host.lacks_latency => Some("latency is unknown".to_owned()),
-        Figures::Callers if host.lacks_callers => Some("callers are unknown".to_owned()),
+        StatsKind::Latency if host.lacks_latency => Some("latency is unknown".to_owned()),
+        StatsKind::Callers if host.lacks_callers => Some("callers are unknown".to_owned()),
         _ => None,
     }));
     lines
@@ -69,11 +69,11 @@ fn grouped(hosts: &[TrafficHost], note: impl Fn(&TrafficHost) -> Option<String>)
         }
     }
     let lines = names_by_note.iter();
-    Vec::from_iter(lines.map(|(note, names)| format!("{}: {note}", some_of(names))))
+    Vec::from_iter(lines.map(|(note, names)| format!("{}: {note}", abbreviated_list(names))))
 }
 
 /// Names the hosts that cover only a part of the window, each with its own time, the shortest first.
-fn started_since(summary: &TrafficSummary) -> Option<String> {
+fn partial_window_note(summary: &TrafficSummary) -> Option<String> {
     // An agent stores its statistics in time buckets, so it always covers slightly less than the
     // window.
     let window = summary.window_seconds as f64;
@@ -85,11 +85,11 @@ fn started_since(summary: &TrafficSummary) -> Option<String> {
     let names = hosts.map(|host| format!("{} ({})", host.name, seconds(host.seconds)));
     let names = Vec::from_iter(names);
     let note = "calls from before the start of the agent are unknown";
-    (!names.is_empty()).then(|| format!("{}: {note}", some_of(&names)))
+    (!names.is_empty()).then(|| format!("{}: {note}", abbreviated_list(&names)))
 }
 
 fn seconds(seconds: f64) -> String {
-    span(Duration::try_from_secs_f64(seconds).unwrap_or_default())
+    format_duration(Duration::try_from_secs_f64(seconds).unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -127,6 +127,6 @@ mod tests {
         let hosts =
             r#"{"name":"a","seconds":2400},{"name":"b","seconds":2},{"name":"c","seconds":3450}"#;
         let note = "b (2 s), a (40 min): calls from before the start of the agent are unknown";
-        assert_eq!(gaps(&hour(hosts), Figures::Callers), [note]);
+        assert_eq!(gaps(&hour(hosts), StatsKind::Callers), [note]);
     }
 }

@@ -10,35 +10,35 @@ use tokio::time::timeout;
 
 use self::coverage::is_complete;
 use crate::{
-    api_client::agent::Agent,
+    api_client::agent::AgentClient,
     terminal::{
-        output::tell,
-        text::{figure, some_of},
+        output::print_message,
+        text::{abbreviated_list, format_number},
     },
 };
 
 /// Timeout for traffic statistics in commands that are not about traffic. The agent waits longer
 /// for an unresponsive host, which is just when lists of hosts and services are needed most.
-const GLANCE: Duration = Duration::from_secs(1);
+const QUICK_FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The traffic window within which failing calls count as a current problem.
-pub(super) const RECENT: &str = "1m";
+pub(super) const RECENT_WINDOW: &str = "1m";
 /// A shorter window that reveals an outage before it reaches 5 % of the minute's calls, since
 /// blocked clients make few calls.
-const LATEST: &str = "10s";
+const LATEST_WINDOW: &str = "10s";
 
 /// The traffic of the last minute, from which commands report the failing calls.
 #[derive(Debug, Default)]
-pub(super) struct Failing {
+pub(super) struct FailingTraffic {
     services: Vec<ServiceTraffic>,
     /// Message about missing traffic statistics, if any.
     gap: Option<String>,
 }
 
-impl Failing {
+impl FailingTraffic {
     /// Fetches the traffic with a short timeout.
-    pub(super) async fn glance(agent: &Agent) -> Self {
-        match timeout(GLANCE, agent.traffic(RECENT, None)).await {
-            Ok(answer) => Self::of_answer(answer),
+    pub(super) async fn fetch_quickly(agent: &AgentClient) -> Self {
+        match timeout(QUICK_FETCH_TIMEOUT, agent.traffic(RECENT_WINDOW, None)).await {
+            Ok(answer) => Self::from_response(answer),
             Err(_) => {
                 Self::unknown("not all hosts have answered in time; `sidecar top` waits longer")
             }
@@ -47,10 +47,12 @@ impl Failing {
 
     /// Fetches the traffic of both windows without the short timeout, so that an unresponsive host
     /// does not hide failures.
-    pub(super) async fn examine(agent: &Agent) -> Self {
-        let (minute, latest) =
-            tokio::join!(agent.traffic(RECENT, None), agent.traffic(LATEST, None));
-        let mut failing = Self::of_answer(minute);
+    pub(super) async fn fetch_fully(agent: &AgentClient) -> Self {
+        let (minute, latest) = tokio::join!(
+            agent.traffic(RECENT_WINDOW, None),
+            agent.traffic(LATEST_WINDOW, None)
+        );
+        let mut failing = Self::from_response(minute);
         failing.add_latest(latest.map(|summary| summary.services).unwrap_or_default());
         failing
     }
@@ -71,9 +73,9 @@ impl Failing {
         }
     }
 
-    fn of_answer(answer: Result<TrafficSummary, Error>) -> Self {
+    fn from_response(answer: Result<TrafficSummary, Error>) -> Self {
         match answer {
-            Ok(summary) => Self::of(summary),
+            Ok(summary) => Self::from_summary(summary),
             // The agent is an older one, which does not count calls.
             Err(failure) if failure.exit == Exit::No => Self::default(),
             Err(failure) => Self::unknown(&failure.to_string()),
@@ -87,9 +89,9 @@ impl Failing {
         }
     }
 
-    fn of(summary: TrafficSummary) -> Self {
+    fn from_summary(summary: TrafficSummary) -> Self {
         let hosts = summary.hosts.into_iter().filter(|host| !is_complete(host));
-        let hosts = some_of(&Vec::from_iter(hosts.map(|host| host.name)));
+        let hosts = abbreviated_list(&Vec::from_iter(hosts.map(|host| host.name)));
         let gap = format!("traffic figures of {hosts} are missing; `sidecar top` says why");
         Self {
             services: summary.services,
@@ -98,9 +100,9 @@ impl Failing {
     }
 
     /// Prints the message about missing traffic statistics on standard error, if there is one.
-    pub(super) fn tell_gap(&self) {
+    pub(super) fn warn_if_incomplete(&self) {
         if let Some(gap) = &self.gap {
-            tell(gap);
+            print_message(gap);
         }
     }
 
@@ -124,13 +126,13 @@ impl Failing {
     }
 
     /// Describes the calls of a service, if they fail.
-    pub(super) fn of_service(&self, name: &str) -> Option<String> {
+    pub(super) fn describe_service(&self, name: &str) -> Option<String> {
         let service = self.failing().find(|service| service.name == name);
         service.map(failed_calls)
     }
 
     /// Describes the calls of an instance, if they fail.
-    pub(super) fn of_instance(&self, host: &str, id: &str) -> Option<String> {
+    pub(super) fn describe_instance(&self, host: &str, id: &str) -> Option<String> {
         let mut instances = self.failing().flat_map(|service| &service.instances);
         let instance = instances.find(|instance| instance.host == host && instance.id == id)?;
         let share = percent(instance.error_share);
@@ -138,7 +140,7 @@ impl Failing {
     }
 
     /// Names the services whose calls fail at a host.
-    pub(super) fn at_host(&self, host: &str) -> Option<String> {
+    pub(super) fn describe_host(&self, host: &str) -> Option<String> {
         let mut names = Vec::new();
         for service in self.failing() {
             let mut instances = service.instances.iter();
@@ -146,7 +148,7 @@ impl Failing {
                 names.push(service.name.clone());
             }
         }
-        (!names.is_empty()).then(|| format!("calls to {} fail", some_of(&names)))
+        (!names.is_empty()).then(|| format!("calls to {} fail", abbreviated_list(&names)))
     }
 }
 
@@ -169,14 +171,16 @@ pub(super) fn failed_calls(service: &ServiceTraffic) -> String {
         }
     }
     if !hosts.is_empty() && service.instances.iter().any(|instance| !instance.failing) {
-        text.push_str(&format!(", at {}", some_of(&hosts)));
+        text.push_str(&format!(", at {}", abbreviated_list(&hosts)));
     }
     text
 }
 
 /// Formats a ratio as a percentage; `None` gives an empty string.
 pub(super) fn percent(share: Option<f64>) -> String {
-    share.map_or_else(String::new, |share| format!("{} %", figure(share * 100.0)))
+    share.map_or_else(String::new, |share| {
+        format!("{} %", format_number(share * 100.0))
+    })
 }
 
 #[cfg(test)]
@@ -193,12 +197,12 @@ mod tests {
             }]
         };
         for (errors, latest_share, fails) in [(2, 1.0, true), (1, 1.0, false), (2, 0.01, false)] {
-            let mut failing = Failing {
+            let mut failing = FailingTraffic {
                 services: figures(errors, 0.001),
                 gap: None,
             };
             failing.add_latest(figures(1, latest_share));
-            assert_eq!(failing.of_service("").is_some(), fails);
+            assert_eq!(failing.describe_service("").is_some(), fails);
         }
     }
 
@@ -210,10 +214,13 @@ mod tests {
                 {"name":"old","failing":true,"down":true},{"name":"web","failing":true,"error_share":0.3}]}"#;
         let services = r#"[{"name":"old","instances":{"tombstone":1}},{"name":"web","instances":{"alive":1}}]"#;
         let services: Vec<ServiceSummary> = serde_json::from_str(services).unwrap();
-        let failing = Failing::of(serde_json::from_str(summary).unwrap());
+        let failing = FailingTraffic::from_summary(serde_json::from_str(summary).unwrap());
         assert_eq!(failing.down(&services), ["forgotten", "old"]);
-        assert_eq!(failing.of_service("calm"), None);
-        assert_eq!(failing.of_service("web").unwrap(), "30 % of calls fail");
+        assert_eq!(failing.describe_service("calm"), None);
+        assert_eq!(
+            failing.describe_service("web").unwrap(),
+            "30 % of calls fail"
+        );
         assert!(failing.gap.unwrap().contains("of b are missing"));
     }
 }

@@ -8,10 +8,10 @@ use std::{
 
 use clap::Args;
 use multi_host::{
-    messages::{Container, LogSelection, Opening},
+    messages::{Container, LogSelection, SessionOptions},
     name,
     plan::Host,
-    project::{Checkout, settings::unknown},
+    project::{Checkout, settings::unknown_name_message},
     run::{
         hosts::{self, Hosts},
         logs,
@@ -92,15 +92,15 @@ fn open(
     target: &Target,
     services: &[String],
 ) -> Result<(Hosts, Result<(), Error>), Error> {
-    let mut hosts = target.connect(checkout, &hosts::opening(checkout), print_log)?;
+    let mut hosts = target.connect(checkout, &hosts::session_options(checkout), print_log)?;
     hosts
         .problems
-        .extend(name::conflict_with_shell(checkout).map(Problem::demoted));
-    let completeness = hosts.conclude(INCOMPLETE);
+        .extend(name::conflict_with_shell(checkout).map(Problem::into_warning));
+    let completeness = hosts.report_problems(INCOMPLETE);
     let mut known = report::services(&hosts.facts, &checkout.references.name);
     known.extend(checkout.settings.placed());
     if let Some(name) = services.iter().find(|name| !known.contains(name.as_str())) {
-        return Err(Error::usage(unknown(
+        return Err(Error::usage(unknown_name_message(
             "service",
             name,
             &known.into_iter().collect::<Vec<_>>(),
@@ -138,7 +138,7 @@ pub(in crate::commands) fn logs(options: &LogsOptions) -> Result<Exit, Error> {
     read(&mut hosts, &checkout.references.name, &selection);
     hosts.close();
     hosts
-        .conclude(INCOMPLETE)
+        .report_problems(INCOMPLETE)
         .and(completeness)
         .map(|()| Exit::Ok)
 }
@@ -159,7 +159,7 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
     let only = options
         .host
         .as_deref()
-        .map(|word| hosts::named(&checkout, word))
+        .map(|word| hosts::find_destination(&checkout, word))
         .transpose()?;
     let (mut hosts, completeness) = open(&checkout, &options.target, service)?;
     hosts.close();
@@ -210,13 +210,13 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
     docker.extend(command.iter().skip_while(|word| *word == "--").cloned());
     let drops_banner = host.has_banner && !has_terminal;
     let outdated = host.require_v0_7("keeping the login banner out of this output");
-    let opening = Opening {
+    let opening = SessionOptions {
         docker,
         marks_output: drops_banner && outdated.is_none(),
-        ..hosts::opening(&checkout)
+        ..hosts::session_options(&checkout)
     };
     if let Some(outdated) = outdated.filter(|_| drops_banner) {
-        report::print_problems(&[outdated.demoted()]);
+        report::print_problems(&[outdated.into_warning()]);
     }
     let mut ssh = ssh::command(
         &host.destination,

@@ -4,15 +4,15 @@ use std::io::{self, IsTerminal as _};
 
 use clap::Args;
 use multi_host::{
-    messages::Opening,
+    messages::SessionOptions,
     plan::Host,
     run::{
         down,
-        hosts::{self, UNCHANGED},
+        hosts::{self, NOTHING_CHANGED},
     },
 };
 use problem::{Error, Exit};
-use sys::text::{counted, some_of};
+use sys::text::{format_list, pluralize};
 
 use super::{options::Target, report};
 use crate::{
@@ -39,17 +39,17 @@ pub struct Options {
 pub(in crate::commands) fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let checkout = options.target.checkout()?;
     let project = &checkout.references.name;
-    let opening = Opening {
+    let opening = SessionOptions {
         writes_files: true,
         is_agent_optional: !options.volumes,
-        ..hosts::opening(&checkout)
+        ..hosts::session_options(&checkout)
     };
     let mut hosts = options
         .target
         .connect(&checkout, &opening, step_log::print)?;
     let steps = down::plan(&mut hosts, &checkout, options.volumes)?;
     if options.dry_run {
-        output.table(&report::numbered(
+        output.table(&report::steps_table(
             &hosts.facts,
             steps.into_iter().map(|step| step.actions),
         ))?;
@@ -58,13 +58,13 @@ pub(in crate::commands) fn run(options: &Options, output: &mut Output) -> Result
     }
     let volumes = confirm_volumes(&hosts.facts, project, options, output)?;
     down::run(&mut hosts, &steps)?;
-    let count = counted(hosts.facts.len(), "host");
+    let count = pluralize(hosts.facts.len(), "host");
     let summary = if steps.iter().all(|step| step.actions.is_empty()) {
         format!("{project} has nothing to remove on {count}.")
     } else if options.volumes {
         format!(
             "Removed {project} from {count}, and deleted {}.",
-            counted(volumes, "volume")
+            pluralize(volumes, "volume")
         )
     } else {
         format!("Removed {project} from {count}. Its data is kept.")
@@ -89,7 +89,7 @@ fn confirm_volumes(
                 .iter()
                 .filter(|mount| mount.source == *volume);
             let users =
-                some_of(mounts.map(|mount| format!("{} at {}", mount.service, mount.target)));
+                format_list(mounts.map(|mount| format!("{} at {}", mount.service, mount.target)));
             table.row([&*host.destination, volume, &users]);
             count += 1;
         }
@@ -103,17 +103,17 @@ fn confirm_volumes(
     }
     if !io::stdin().is_terminal() {
         return Err(Error::msg(format!(
-            "{UNCHANGED}; to delete these volumes without a terminal, add --yes"
+            "{NOTHING_CHANGED}; to delete these volumes without a terminal, add --yes"
         )));
     }
     Output::stderr().write(&format!(
         "Permanently delete {} of {project}? [y/N] ",
-        counted(count, "volume")
+        pluralize(count, "volume")
     ))?;
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;
     match answer.trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(count),
-        _ => Err(Error::msg(UNCHANGED)),
+        _ => Err(Error::msg(NOTHING_CHANGED)),
     }
 }

@@ -7,7 +7,7 @@ use multi_host::plan::{
     Host,
     versions::{Rollback, downgrade_note},
 };
-use problem::{Error, Exit, shell_word};
+use problem::{Error, Exit, shell_quote};
 
 /// Adds the next command to run to the error of an unhealthy new version. Other errors have their
 /// own advice.
@@ -25,7 +25,10 @@ pub(super) fn with_next_step(
         let has_older_jobs = services.any(|service| service.is_job)
             && old.is_some_and(|old| git::is_behind(checkout, old));
         problem.remedy += &format!("{separator}{}", next_step(old, rollback, has_older_jobs));
-        problem.command = rollback.command.clone().unwrap_or_else(typed_command);
+        problem.command = rollback
+            .command
+            .clone()
+            .unwrap_or_else(current_command_line);
     }
     error
 }
@@ -56,10 +59,10 @@ fn next_step(old_commit: Option<&str>, rollback: &Rollback, has_older_jobs: bool
     }
 }
 
-pub(super) fn interrupted(hosts: &[Host], rollback: &Rollback) -> String {
+pub(super) fn interrupted_message(hosts: &[Host], rollback: &Rollback) -> String {
     let text = format!(
         "the deploy was interrupted; to finish it, run `{}`",
-        typed_command()
+        current_command_line()
     );
     let Some(commit) = rollback.commit.as_deref().or_else(|| old_commit(hosts)) else {
         return text;
@@ -86,10 +89,10 @@ fn old_commit(hosts: &[Host]) -> Option<&str> {
     commits.pop_first().filter(|_| commits.is_empty())?
 }
 
-fn typed_command() -> String {
+fn current_command_line() -> String {
     let args = env::args_os()
         .skip(1)
-        .map(|arg| shell_word(&arg.to_string_lossy()));
+        .map(|arg| shell_quote(&arg.to_string_lossy()));
     format!("sidecar {}", Vec::from_iter(args).join(" "))
 }
 

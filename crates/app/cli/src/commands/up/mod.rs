@@ -29,11 +29,11 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
     }
     let checkout = args.target.checkout()?;
     let (project, options) = (&checkout.references.name, &args.for_checkout(&checkout));
-    let opening = multi_host::messages::Opening {
+    let opening = multi_host::messages::SessionOptions {
         writes_files: true,
         needs_root: options.deploy.move_data,
         has_terminal: output.can_redraw(),
-        ..hosts::opening(&checkout)
+        ..hosts::session_options(&checkout)
     };
     let log = step_log::open();
     let mut hosts = args.target.connect(&checkout, &opening, step_log::print)?;
@@ -57,23 +57,25 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
         // The interruption has closed the SSH sessions, and the summary needs new ones.
         hosts.close();
         log.close(Outcome::Failure);
-        hosts = args
-            .target
-            .connect(&checkout, &hosts::opening(&checkout), step_log::print)?;
+        hosts = args.target.connect(
+            &checkout,
+            &hosts::session_options(&checkout),
+            step_log::print,
+        )?;
     } else {
         hosts.describe();
     }
     if let Err(error) = &mut outcome {
-        verify::explain(&mut hosts, error);
+        verify::explain_failure(&mut hosts, error);
     }
     hosts.close();
-    log.close(Outcome::of(&outcome));
+    log.close(Outcome::from_result(&outcome));
     // Ignore output errors, so that the exit code is the deploy's even if the reader has gone.
     if let Err(error) = outcome {
-        let _ = output.table(&report::revisions(&hosts.facts, project));
+        let _ = output.table(&report::revisions_table(&hosts.facts, project));
         let rollback = schedule.versions.last_working.unwrap_or_default();
         if interruption.is_requested() {
-            signals::exit(&failure::interrupted(&hosts.facts, &rollback));
+            signals::exit(&failure::interrupted_message(&hosts.facts, &rollback));
         }
         return Err(failure::with_next_step(
             error,

@@ -5,13 +5,13 @@ use std::{env, path::PathBuf};
 use clap::Args;
 use compose::{files::git, options::DeployOptions};
 use multi_host::{
-    messages::Opening,
+    messages::SessionOptions,
     plan::UpOptions,
     project::{Checkout, References, Settings},
     run::hosts::{Hosts, Reporter},
     transport::ssh,
 };
-use problem::{Error, shell_word};
+use problem::{Error, shell_quote};
 
 use super::report::print_problems;
 use crate::commands::{release_options::ReleaseOptions, workstation::project_file};
@@ -72,7 +72,7 @@ impl Target {
     pub(super) fn connect(
         &self,
         checkout: &Checkout,
-        opening: &Opening,
+        opening: &SessionOptions,
         line: ssh::Printer,
     ) -> Result<Hosts, Error> {
         let reporter = Reporter {
@@ -105,13 +105,18 @@ impl Options {
         if let Some(file) = &self.target.config {
             args.extend(["--config".to_owned(), file.display().to_string()]);
         }
-        let release = self.release.typed();
+        let release = self.release.to_deploy_options();
         args.extend(release.no_build.then(|| "--no-build".to_owned()));
         args.extend(release.no_jobs.then(|| "--no-jobs".to_owned()));
         if !self.target.skip.is_empty() {
             args.extend(["--skip".to_owned(), self.target.skip.join(",")]);
         }
-        Vec::from_iter(args.iter().chain(&self.services).map(|arg| shell_word(arg))).join(" ")
+        Vec::from_iter(
+            args.iter()
+                .chain(&self.services)
+                .map(|arg| shell_quote(arg)),
+        )
+        .join(" ")
     }
 
     pub(super) fn for_checkout(&self, checkout: &Checkout) -> UpOptions {
@@ -126,7 +131,7 @@ impl Options {
                 move_data: self.move_data,
                 renew_stand_ins: self.renew_stand_ins,
                 profiles: checkout.settings.profiles.clone(),
-                ..self.release.typed()
+                ..self.release.to_deploy_options()
             },
         }
     }

@@ -4,11 +4,11 @@ use std::{collections::BTreeSet, time::Duration};
 
 use compose::{options::StageKind, rules::Action};
 use multi_host::{
-    plan::{Host, RunStep, UpOptions, inputs::InputCopy, moves::size},
+    plan::{Host, RunStep, UpOptions, inputs::InputCopy, moves::format_size},
     run::up::RunPlan,
 };
 use problem::Problem;
-use sys::text::counted;
+use sys::text::pluralize;
 
 use crate::terminal::{finding, table::Table, text::printable_message};
 
@@ -69,11 +69,11 @@ pub(super) fn plan(
             .collect(),
     ];
     groups.extend(steps.iter().map(|step| actions(hosts, step)));
-    numbered(hosts, groups.into_iter())
+    steps_table(hosts, groups.into_iter())
 }
 
 /// A table of steps, each with the actions that its hosts run at the same time.
-pub(super) fn numbered(
+pub(super) fn steps_table(
     hosts: &[Host],
     groups: impl Iterator<Item = Vec<(usize, String)>>,
 ) -> Table {
@@ -93,7 +93,7 @@ fn actions(hosts: &[Host], step: &RunStep) -> Vec<(usize, String)> {
             let (name, host) = (&transfer.source.source, &hosts[*to].destination);
             return vec![(
                 *from,
-                format!("copy {name} ({}) to {host}", size(transfer.bytes)),
+                format!("copy {name} ({}) to {host}", format_size(transfer.bytes)),
             )];
         }
         RunStep::Move(moved) => {
@@ -101,7 +101,7 @@ fn actions(hosts: &[Host], step: &RunStep) -> Vec<(usize, String)> {
                 "it (without copying data)".to_owned()
             } else {
                 let bytes = moved.transfers.iter().map(|transfer| transfer.bytes).sum();
-                format!("the data ({})", size(bytes))
+                format!("the data ({})", format_size(bytes))
             };
             return vec![(
                 moved.from,
@@ -116,7 +116,12 @@ fn actions(hosts: &[Host], step: &RunStep) -> Vec<(usize, String)> {
     let mut actions = Vec::new();
     for (index, stage) in stages {
         let host = &hosts[*index];
-        let removed = || host.leaving().chain(&host.work.orphans).cloned().collect();
+        let removed = || {
+            host.leaving_services()
+                .chain(&host.work.orphans)
+                .cloned()
+                .collect()
+        };
         let subjects: Vec<_> = if stage.kind == StageKind::Remove {
             removed()
         } else {
@@ -162,7 +167,7 @@ pub(crate) fn containers(hosts: &[Host], project: &str, names: &[String]) -> Tab
 }
 
 /// Builds the table shown after a failed deploy, with each container's revision.
-pub(super) fn revisions(hosts: &[Host], project: &str) -> Table {
+pub(super) fn revisions_table(hosts: &[Host], project: &str) -> Table {
     let mut table = container_table(hosts, project, &[], &COLUMNS);
     table.prefer(&["SERVICE", "HOST", "STATUS", "REVISION"]);
     table
@@ -232,7 +237,7 @@ pub(super) fn summary(
     } else {
         format!("{project} ({})", options.services.join(", "))
     };
-    let hosts = counted(hosts.len(), "host");
+    let hosts = pluralize(hosts.len(), "host");
     let has_changes = !plan.steps.is_empty();
     let text = if has_changes {
         format!(

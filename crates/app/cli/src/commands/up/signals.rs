@@ -5,17 +5,17 @@ use std::{process, thread};
 use multi_host::run::interruption::Interruption;
 use tokio::{runtime, signal::ctrl_c};
 
-use crate::terminal::output::tell;
+use crate::terminal::output::print_message;
 
 /// The exit code that a shell reports for a process killed by SIGINT.
-const INTERRUPTED: i32 = 130;
+const SIGINT_EXIT_CODE: i32 = 130;
 
 /// Forwards Ctrl-C to `interruption` from a separate thread, since the deploy blocks its own. If
 /// that cannot be set up, the signal keeps its usual effect.
 pub(super) fn forward(interruption: Interruption) {
     let listen = async move {
         ctrl_c().await.ok()?;
-        tell(&format!(
+        print_message(&format!(
             "interrupted: {}; press Ctrl-C again to exit and let the hosts finish",
             interruption.effect()
         ));
@@ -35,6 +35,6 @@ pub(super) fn forward(interruption: Interruption) {
 }
 
 pub(super) fn exit(message: &str) -> ! {
-    tell(message);
-    process::exit(INTERRUPTED)
+    print_message(message);
+    process::exit(SIGINT_EXIT_CODE)
 }

@@ -14,7 +14,7 @@ fn large(number: usize, seconds: u64, status: Status) -> Service {
 }
 
 /// The state of [`with_member`] after these large instances have arrived.
-fn with_large(numbers: impl Iterator<Item = usize>) -> State {
+fn with_large(numbers: impl Iterator<Item = usize>) -> CatalogState {
     let mut state = with_member();
     for number in numbers {
         apply(&mut state, large(number, 5, Alive), now(5));
@@ -23,7 +23,7 @@ fn with_large(numbers: impl Iterator<Item = usize>) -> State {
     state
 }
 
-fn ids_without_ports(state: &State) -> Vec<&str> {
+fn ids_without_ports(state: &CatalogState) -> Vec<&str> {
     let services = state.snapshot().services();
     let hidden = services.filter(|service| service.port_list().is_empty());
     hidden.map(|service| &*service.id).collect()
@@ -68,7 +68,7 @@ fn ports_stay_hidden_until_there_is_room() {
     state.enforce_limits(now(7));
     assert_eq!(ids_without_ports(&state), ["large-31"]);
     assert_eq!(state.overloaded().count(), 0);
-    state.member_up("a", Upkeep::Membership, now(8));
+    state.member_up("a", ExpiryPolicy::Membership, now(8));
     assert_eq!(state.enforce_limits(now(8)), []);
     assert_eq!(ids_without_ports(&state), ["large-31"]);
 
@@ -85,8 +85,8 @@ fn full_host_keeps_the_instances_with_the_lowest_ids() {
         ports: None,
         ..service("a", &format!("{number:05}"), at(5), Alive)
     };
-    let mut state = State::new("me", "c");
-    state.member_up("a", Upkeep::Membership, now(1));
+    let mut state = CatalogState::new("me", "c");
+    state.member_up("a", ExpiryPolicy::Membership, now(1));
     for number in (0..=HOST_INSTANCES_MAX).rev() {
         apply(&mut state, record(number), now(5));
     }
@@ -95,7 +95,7 @@ fn full_host_keeps_the_instances_with_the_lowest_ids() {
     assert_eq!(state.overloaded().count(), 1);
     let dropped = record(HOST_INSTANCES_MAX);
     let again = state.apply(dropped.clone(), Author::Origin, now(6));
-    assert_eq!(again, Err(Rejected::NoRoom));
+    assert_eq!(again, Err(RecordRejection::NoRoom));
     receive(&mut state, "a", "00000", Tombstone, 7);
     assert!(matches!(
         apply(&mut state, dropped, now(7)),

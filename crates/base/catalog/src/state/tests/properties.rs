@@ -9,7 +9,7 @@ use crate::{Digest, digest::IdentityHash};
 #[derive(Debug, Clone)]
 enum Step {
     Receive(Service),
-    Up(String, Upkeep),
+    Up(String, ExpiryPolicy),
     Down(String),
     /// Seconds pass.
     Expire(u64),
@@ -33,8 +33,8 @@ fn record() -> impl Strategy<Value = Service> {
     })
 }
 
-fn upkeep() -> impl Strategy<Value = Upkeep> {
-    prop_oneof![Just(Upkeep::Membership), Just(Upkeep::Refresh)]
+fn upkeep() -> impl Strategy<Value = ExpiryPolicy> {
+    prop_oneof![Just(ExpiryPolicy::Membership), Just(ExpiryPolicy::Refresh)]
 }
 
 /// Event other than a received record: a membership change or the passing of time.
@@ -58,14 +58,14 @@ fn step() -> impl Strategy<Value = Step> {
 /// A state and its clock.
 #[derive(Clone)]
 struct Model {
-    state: State,
+    state: CatalogState,
     seconds: u64,
 }
 
 impl Model {
     fn new() -> Self {
         Self {
-            state: State::new("h0", "c"),
+            state: CatalogState::new("h0", "c"),
             seconds: 10,
         }
     }
@@ -115,7 +115,10 @@ impl Model {
 
     /// Gives all hosts a fixed presence, which restarts all lifespans.
     fn settled(mut self) -> Self {
-        for (host, upkeep) in [("h0", Upkeep::Membership), ("h1", Upkeep::Refresh)] {
+        for (host, upkeep) in [
+            ("h0", ExpiryPolicy::Membership),
+            ("h1", ExpiryPolicy::Refresh),
+        ] {
             self.take(&Step::Down(host.into()));
             self.take(&Step::Up(host.into(), upkeep));
         }
@@ -138,7 +141,7 @@ impl Model {
     }
 }
 
-fn records(state: &State) -> Vec<Service> {
+fn records(state: &CatalogState) -> Vec<Service> {
     let hosts = state.snapshot().hosts.keys();
     hosts
         .flat_map(|host| state.records_of(host).map(|record| Service::clone(record)))
@@ -146,13 +149,13 @@ fn records(state: &State) -> Vec<Service> {
 }
 
 /// Expected digest of a state: all records visible as alive, added one by one.
-fn expected_digest(state: &State) -> Digest {
+fn expected_digest(state: &CatalogState) -> Digest {
     let mut digest = Digest::default();
     let snapshot = state.snapshot();
     for visible in snapshot.services().filter(|record| !record.is_tombstone()) {
         let needs_no_refresh =
-            snapshot.members.get(&*visible.hostname) == Some(&Upkeep::Membership);
-        let identity = IdentityHash::of(&visible.hostname, &visible.id);
+            snapshot.members.get(&*visible.hostname) == Some(&ExpiryPolicy::Membership);
+        let identity = IdentityHash::new(&visible.hostname, &visible.id);
         let hash = identity.state_hash(visible.status, needs_no_refresh.then_some(visible.updated));
         digest.replace(identity, 0, hash);
     }
@@ -160,7 +163,7 @@ fn expected_digest(state: &State) -> Digest {
 }
 
 /// Complete contents of a state in a form that shares no memory with it.
-fn deep_copy(state: &State) -> (String, Vec<u8>) {
+fn deep_copy(state: &CatalogState) -> (String, Vec<u8>) {
     (format!("{state:?}"), state.snapshot().digest.to_bytes())
 }
 
@@ -280,7 +283,7 @@ proptest! {
                 }
             }
             prop_assert_eq!(state.deadlines.records(), deadlines);
-            prop_assert!(state.deadlines.agree());
+            prop_assert!(state.deadlines.is_consistent());
             prop_assert!(state.deadlines.down().all(|name| !view.members.contains_key(name)));
         }
     }

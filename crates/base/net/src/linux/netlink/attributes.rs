@@ -1,7 +1,7 @@
 //! Netlink attributes: length, type and value, padded to four bytes. Values may be nested attributes.
 
 /// Length of an attribute header.
-const HEAD_BYTES: usize = 4;
+const HEADER_BYTES: usize = 4;
 /// Flag for nested attributes (`NLA_F_NESTED`).
 const NESTED: u16 = 1 << 15;
 /// Mask of the type without its flags.
@@ -38,7 +38,7 @@ impl<'a> AttributeWriter<'a> {
 
     fn attribute(&mut self, kind: u16, fill: impl FnOnce(&mut AttributeWriter<'_>)) {
         let start = self.0.len();
-        self.0.extend_from_slice(&[0; HEAD_BYTES]);
+        self.0.extend_from_slice(&[0; HEADER_BYTES]);
         fill(&mut AttributeWriter(self.0));
         let length = u16::try_from(self.0.len() - start)
             .expect("invariant: callers bound what they put into one attribute");
@@ -67,7 +67,7 @@ impl<'a> AttributeReader<'a> {
         Some(self.clone().find(|(other, _)| *other == kind)?.1)
     }
 
-    pub fn within(&self, kind: u16) -> Option<Self> {
+    pub fn nested(&self, kind: u16) -> Option<Self> {
         self.value(kind).map(Self)
     }
 
@@ -86,10 +86,10 @@ impl<'a> Iterator for AttributeReader<'a> {
     type Item = (u16, &'a [u8]);
 
     fn next(&mut self) -> Option<Self::Item> {
-        let head = self.0.first_chunk::<HEAD_BYTES>()?;
+        let head = self.0.first_chunk::<HEADER_BYTES>()?;
         let length = usize::from(u16::from_ne_bytes([head[0], head[1]]));
         let kind = u16::from_ne_bytes([head[2], head[3]]) & KIND_MASK;
-        let value = self.0.get(HEAD_BYTES..length)?;
+        let value = self.0.get(HEADER_BYTES..length)?;
         self.0 = self.0.get(length.next_multiple_of(4)..).unwrap_or(&[]);
         Some((kind, value))
     }
@@ -115,7 +115,7 @@ mod tests {
         let parse = AttributeReader::new(&bytes);
         assert_eq!(parse.text(1), Some("inet"));
         assert_eq!(parse.number(2), Some(0x0102_0304));
-        let inner = parse.within(3).unwrap();
+        let inner = parse.nested(3).unwrap();
         assert_eq!((inner.number(1), inner.value(2)), (Some(7), Some(&[9][..])));
         assert_eq!(parse.value(4), None);
     }

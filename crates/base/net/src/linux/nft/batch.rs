@@ -24,7 +24,7 @@ const UNSPECIFIED: u8 = 0;
 
 /// Length of the nfnetlink header that follows the netlink header: family, version, and a resource
 /// ID that only batch delimiters use.
-pub const SUBHEAD_BYTES: usize = 4;
+pub const NFGENMSG_BYTES: usize = 4;
 /// Subsystem number of nf_tables in nfnetlink.
 pub const SUBSYSTEM: u16 = 10;
 const BATCH_BEGIN: u16 = 0x10;
@@ -39,15 +39,15 @@ pub fn message(
     fill: impl FnOnce(&mut AttributeWriter<'_>),
 ) {
     let kind = SUBSYSTEM << 8 | u16::from(kind);
-    raw(bytes, kind, flags, sequence, [INET, 0, 0, 0], fill);
+    write_nfnetlink_message(bytes, kind, flags, sequence, [INET, 0, 0, 0], fill);
 }
 
-fn raw(
+fn write_nfnetlink_message(
     bytes: &mut Vec<u8>,
     kind: u16,
     flags: u16,
     sequence: u32,
-    subhead: [u8; SUBHEAD_BYTES],
+    subhead: [u8; NFGENMSG_BYTES],
     fill: impl FnOnce(&mut AttributeWriter<'_>),
 ) {
     write_message(bytes, (kind, flags), sequence, |bytes| {
@@ -71,7 +71,7 @@ impl Batch {
     /// Creates an empty batch. `first` is the sequence number of its begin delimiter.
     pub fn new(first: u32) -> Self {
         let mut bytes = Vec::with_capacity(4096);
-        edge(&mut bytes, BATCH_BEGIN, first);
+        write_delimiter(&mut bytes, BATCH_BEGIN, first);
         Self {
             bytes,
             first,
@@ -104,14 +104,14 @@ impl Batch {
             self.bytes[flags] |= ACK.to_ne_bytes()[0];
             self.bytes[flags + 1] |= ACK.to_ne_bytes()[1];
         }
-        edge(&mut self.bytes, BATCH_END, self.next);
+        write_delimiter(&mut self.bytes, BATCH_END, self.next);
         (self.bytes, self.first, self.next.wrapping_sub(1))
     }
 }
 
-fn edge(bytes: &mut Vec<u8>, kind: u16, sequence: u32) {
+fn write_delimiter(bytes: &mut Vec<u8>, kind: u16, sequence: u32) {
     let [high, low] = SUBSYSTEM.to_be_bytes();
-    raw(
+    write_nfnetlink_message(
         bytes,
         kind,
         0,

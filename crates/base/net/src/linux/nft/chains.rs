@@ -1,6 +1,6 @@
 //! Base chains of all tables, also those of other programs. A base chain gets packets from a hook of netfilter.
 
-use super::batch::{SUBHEAD_BYTES, SUBSYSTEM, kind};
+use super::batch::{NFGENMSG_BYTES, SUBSYSTEM, kind};
 use crate::linux::netlink::{
     DUMP, NetlinkError, attributes::AttributeReader, exchange, protocols::NETLINK_NETFILTER,
 };
@@ -38,7 +38,7 @@ pub struct BaseChain<'a> {
 /// If the netlink request fails, for example without `CAP_NET_ADMIN`.
 pub fn list(take: &mut dyn FnMut(BaseChain<'_>)) -> Result<(), NetlinkError> {
     let request = (SUBSYSTEM << 8 | u16::from(kind::GET_CHAIN), DUMP);
-    let all_families = [0; SUBHEAD_BYTES];
+    let all_families = [0; NFGENMSG_BYTES];
     exchange(NETLINK_NETFILTER, request, &all_families, |message| {
         if let Some(chain) = parse(message) {
             take(chain);
@@ -48,14 +48,14 @@ pub fn list(take: &mut dyn FnMut(BaseChain<'_>)) -> Result<(), NetlinkError> {
 
 /// Returns `None` for a regular chain, which has neither hook nor type.
 fn parse(message: &[u8]) -> Option<BaseChain<'_>> {
-    let (subhead, attributes) = message.split_first_chunk::<SUBHEAD_BYTES>()?;
+    let (subhead, attributes) = message.split_first_chunk::<NFGENMSG_BYTES>()?;
     let attributes = AttributeReader::new(attributes);
     Some(BaseChain {
         family: subhead[0],
         table: attributes.text(TABLE)?,
         name: attributes.text(NAME)?,
         chain_type: attributes.text(TYPE)?,
-        hook: attributes.within(HOOK)?.number(HOOK_NUMBER)?,
+        hook: attributes.nested(HOOK)?.number(HOOK_NUMBER)?,
     })
 }
 

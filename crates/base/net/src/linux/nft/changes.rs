@@ -11,20 +11,20 @@ use tokio::{
 /// `NFNLGRP_NFTABLES`.
 const GROUP: u32 = 7;
 /// Minimum time between two notifications, for hosts whose rules change all the time.
-const PAUSE: Duration = Duration::from_millis(50);
+const MIN_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of messages that are discarded for one notification.
 const MESSAGES_MAX: usize = 4096;
 
 /// A subscription to nf_tables change notifications.
 #[derive(Debug)]
-pub struct Changes {
+pub struct ChangeSubscription {
     /// A netlink socket, wrapped as a `UdpSocket` so that Tokio can poll it like any datagram
     /// socket.
     socket: UdpSocket,
     quiet_until: Instant,
 }
 
-impl Changes {
+impl ChangeSubscription {
     /// Subscribes, which needs `CAP_NET_ADMIN`.
     pub fn subscribe() -> io::Result<Self> {
         let socket = netlink::connect(NETLINK_NETFILTER)?;
@@ -48,6 +48,6 @@ impl Changes {
                 break;
             }
         }
-        self.quiet_until = Instant::now() + PAUSE;
+        self.quiet_until = Instant::now() + MIN_INTERVAL;
     }
 }

@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, SocketAddr, UdpSocket},
 };
 
-use super::batch::SUBHEAD_BYTES;
+use super::batch::NFGENMSG_BYTES;
 use crate::linux::netlink::{
     ACK, DUMP, IPV4, IPV6, NetlinkError,
     attributes::{AttributeReader, AttributeWriter},
@@ -29,7 +29,7 @@ const CLOSED: [u8; 2] = [7, 8];
 
 /// An entry of the connection tracking table.
 #[derive(Debug)]
-pub struct Connection {
+pub struct ConntrackEntry {
     /// Number of the transport protocol.
     pub protocol: u8,
     /// Source and destination as the client sees them.
@@ -42,10 +42,10 @@ pub struct Connection {
     message: Vec<u8>,
 }
 
-impl Connection {
+impl ConntrackEntry {
     /// Lists the selected connections of all address families.
     pub fn list(is_selected: impl Fn(&Self) -> bool) -> Result<Vec<Self>, NetlinkError> {
-        let (mut connections, request) = (Vec::new(), [0; SUBHEAD_BYTES]);
+        let (mut connections, request) = (Vec::new(), [0; NFGENMSG_BYTES]);
         exchange(NETLINK_NETFILTER, (GET, DUMP), &request, |message| {
             connections.extend(Self::parse(message).filter(&is_selected));
         })?;
@@ -60,17 +60,17 @@ impl Connection {
     }
 
     fn parse(message: &[u8]) -> Option<Self> {
-        let attributes = AttributeReader::new(message.get(SUBHEAD_BYTES..)?);
+        let attributes = AttributeReader::new(message.get(NFGENMSG_BYTES..)?);
         // `CTA_PROTOINFO_TCP` and its `_STATE`.
         let tcp = attributes
-            .within(PROTOCOL_INFO)
-            .and_then(|info| info.within(1));
+            .nested(PROTOCOL_INFO)
+            .and_then(|info| info.nested(1));
         let state = tcp.and_then(|tcp| tcp.value(1)?.first());
-        let original = attributes.within(ORIGINAL)?;
-        let (server, client) = tuple(&attributes.within(REPLY)?)?;
+        let original = attributes.nested(ORIGINAL)?;
+        let (server, client) = tuple(&attributes.nested(REPLY)?)?;
         Some(Self {
             // `CTA_TUPLE_PROTO` and its `CTA_PROTO_NUM`.
-            protocol: *original.within(2)?.value(1)?.first()?,
+            protocol: *original.nested(2)?.value(1)?.first()?,
             original: tuple(&original)?,
             translated: (client, server),
             is_closed: state.is_some_and(|state| CLOSED.contains(state)),
@@ -84,7 +84,7 @@ impl Connection {
 ///
 /// The test sends a datagram from a socket to itself. If it is tracked, the entry exists before
 /// that call returns.
-pub fn ignores_loopback(ip: IpAddr) -> bool {
+pub fn is_loopback_untracked(ip: IpAddr) -> bool {
     let send = || {
         let socket = UdpSocket::bind((ip, 0))?;
         let address = socket.local_addr()?;
@@ -117,7 +117,7 @@ pub fn ignores_loopback(ip: IpAddr) -> bool {
 
 /// Source and destination in `CTA_TUPLE_IP` and `CTA_TUPLE_PROTO`.
 fn tuple(attributes: &AttributeReader<'_>) -> Option<(SocketAddr, SocketAddr)> {
-    let (ips, ports) = (attributes.within(1)?, attributes.within(2)?);
+    let (ips, ports) = (attributes.nested(1)?, attributes.nested(2)?);
     let address = |ipv4, ipv6, port| {
         let ip = read_ip(ips.value(ipv4).or_else(|| ips.value(ipv6))?)?;
         let port = u16::from_be_bytes(*ports.value(port)?.first_chunk()?);

@@ -95,7 +95,7 @@ impl Expressions<'_, '_> {
     }
 
     /// Drops a TCP packet, and answers it with a reset.
-    pub fn reset(&mut self) -> &mut Self {
+    pub fn reject_with_reset(&mut self) -> &mut Self {
         // `NFT_REJECT_TCP_RST`.
         self.add("reject", |attributes| attributes.number(1, 1))
     }
@@ -110,7 +110,7 @@ impl Expressions<'_, '_> {
     }
 
     /// Continues if the byte in the register has these bits.
-    pub fn has(&mut self, bits: u8) -> &mut Self {
+    pub fn has_bits(&mut self, bits: u8) -> &mut Self {
         self.add("bitwise", |attributes| {
             attributes.number(1, REGISTER);
             attributes.number(2, REGISTER);
@@ -122,7 +122,7 @@ impl Expressions<'_, '_> {
     }
 
     /// Continues if the set contains the value in the registers.
-    pub fn is_in(&mut self, set: &str) -> &mut Self {
+    pub fn is_in_set(&mut self, set: &str) -> &mut Self {
         self.add("lookup", |attributes| {
             attributes.text(1, set);
             attributes.number(2, REGISTER);
@@ -130,7 +130,7 @@ impl Expressions<'_, '_> {
     }
 
     /// Loads the value that a map has for the key in the registers.
-    pub fn value_of(&mut self, map: &str) -> &mut Self {
+    pub fn map_lookup(&mut self, map: &str) -> &mut Self {
         self.add("lookup", |attributes| {
             attributes.text(1, map);
             attributes.number(2, REGISTER);
@@ -139,7 +139,7 @@ impl Expressions<'_, '_> {
     }
 
     /// Translates the destination to the address in the registers, and to the port in `port_register` if there is one.
-    pub fn destination(&mut self, family: u8, port_register: Option<u32>) -> &mut Self {
+    pub fn dnat(&mut self, family: u8, port_register: Option<u32>) -> &mut Self {
         self.add("nat", |attributes| {
             attributes.number(1, 1);
             attributes.number(2, family.into());

@@ -3,9 +3,9 @@
 
 use std::io;
 
-use super::batch::{self, Batch, SUBHEAD_BYTES, kind};
+use super::batch::{self, Batch, NFGENMSG_BYTES, kind};
 use crate::linux::netlink::{
-    self, ACK, DUMP, HEAD_BYTES, Message, Messages, Socket,
+    self, ACK, DUMP, HEADER_BYTES, Message, Messages, Socket,
     attributes::{AttributeReader, AttributeWriter},
     protocols::NETLINK_NETFILTER,
 };
@@ -42,10 +42,10 @@ pub enum NftError {
     },
     /// The response is invalid. It is unknown whether the request was applied.
     #[error("no usable answer from the kernel: {0}")]
-    Answer(io::Error),
+    InvalidResponse(io::Error),
     /// Every attempt at a dump was interrupted by another program's changes. Nothing was changed.
     #[error("nf_tables was changed by other programs during each of {DUMP_ATTEMPTS_MAX} reads")]
-    Unsteady,
+    DumpInterrupted,
 }
 
 /// A connection to nf_tables.
@@ -125,13 +125,13 @@ impl Nft {
     /// Generation of nf_tables in this network namespace. Every change increments it.
     pub fn generation(&mut self) -> Result<u32, NftError> {
         let mut generation = None;
-        self.ask(
+        self.request(
             kind::GET_GENERATION,
             0,
             |_| {},
             |response| generation = response.number(1),
         )?;
-        generation.ok_or_else(|| NftError::Answer(io::ErrorKind::InvalidData.into()))
+        generation.ok_or_else(|| NftError::InvalidResponse(io::ErrorKind::InvalidData.into()))
     }
 
     /// Requests all objects of a type, and retries until no change interrupts the dump. Each attempt
@@ -144,16 +144,16 @@ impl Nft {
     ) -> Result<T, NftError> {
         for _ in 0..DUMP_ATTEMPTS_MAX {
             let mut objects = T::default();
-            let steady = self.ask(kind, DUMP, &fill, |object| take(&mut objects, object))?;
+            let steady = self.request(kind, DUMP, &fill, |object| take(&mut objects, object))?;
             if steady {
                 return Ok(objects);
             }
         }
-        Err(NftError::Unsteady)
+        Err(NftError::DumpInterrupted)
     }
 
     /// Sends one request and reads all responses. Returns whether no change interrupted them.
-    fn ask(
+    fn request(
         &mut self,
         kind: u8,
         flags: u16,
@@ -179,7 +179,7 @@ impl Nft {
                     netlink::DONE => return Ok(steady),
                     netlink::ERROR => return kernel_error(&message).map_or(Ok(steady), Err),
                     _ => {
-                        let body = message.content.get(SUBHEAD_BYTES..).unwrap_or(&[]);
+                        let body = message.content.get(NFGENMSG_BYTES..).unwrap_or(&[]);
                         take(AttributeReader::new(body));
                     }
                 }
@@ -201,7 +201,7 @@ impl Nft {
         self.buffer.clear();
         self.socket
             .recv(&mut self.buffer, 0)
-            .map_err(NftError::Answer)?;
+            .map_err(NftError::InvalidResponse)?;
         Ok(())
     }
 }
@@ -211,7 +211,7 @@ fn kernel_error(message: &Message<'_>) -> Option<NftError> {
     let error = message.result().err()?;
     // The header of the failed message follows the error code.
     let reason = (message.flags & HAS_ATTRIBUTES != 0)
-        .then(|| message.content.get(4 + HEAD_BYTES..))
+        .then(|| message.content.get(4 + HEADER_BYTES..))
         .flatten()
         .and_then(|attributes| AttributeReader::new(attributes).text(1));
     Some(NftError::Refused {

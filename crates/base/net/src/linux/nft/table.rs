@@ -36,7 +36,7 @@ pub type Elements = BTreeMap<Vec<u8>, Vec<u8>>;
 pub type Rules = Vec<[Option<Vec<u8>>; 3]>;
 
 /// Writes the expressions of a rule.
-pub type Fill<'a> = dyn Fn(&mut Expressions<'_, '_>) + 'a;
+pub type RuleWriter<'a> = dyn Fn(&mut Expressions<'_, '_>) + 'a;
 
 /// The name of one of the agent's tables, and the bind address that its rules match.
 #[derive(Debug, Clone)]
@@ -51,7 +51,7 @@ impl Ruleset {
     }
 
     /// Returns the first register after an IP address stored at [`REGISTER`].
-    pub fn behind_address(&self) -> u32 {
+    pub fn register_after_address(&self) -> u32 {
         REGISTER + if self.bind.is_ipv4() { 1 } else { 4 }
     }
 
@@ -64,7 +64,7 @@ impl Ruleset {
     }
 
     /// Data type of an address with its port.
-    pub fn location_type(&self) -> DataType {
+    pub fn socket_address_type(&self) -> DataType {
         match self.bind {
             IpAddr::V4(_) => (TYPE_IPV4 << TYPE_BITS | TYPE_PORT, 8),
             IpAddr::V6(_) => (TYPE_IPV6 << TYPE_BITS | TYPE_PORT, 20),
@@ -116,7 +116,7 @@ impl Ruleset {
         });
     }
 
-    pub fn add_rule(&self, batch: &mut Batch, chain: &str, comment: &str, fill: &Fill<'_>) {
+    pub fn add_rule(&self, batch: &mut Batch, chain: &str, comment: &str, fill: &RuleWriter<'_>) {
         batch.add(kind::NEW_RULE, CREATE | APPEND, |attributes| {
             attributes.text(1, &self.table);
             attributes.text(2, chain);
@@ -168,14 +168,14 @@ pub fn protocol_and_port(protocol: u8, port: u16) -> Vec<u8> {
 }
 
 /// Encodes address and port in register layout.
-pub fn location(address: SocketAddr) -> Vec<u8> {
+pub fn encode_socket_address(address: SocketAddr) -> Vec<u8> {
     let mut bytes = ip_bytes(address.ip());
     bytes.extend(port_key(address.port()));
     bytes
 }
 
 /// Parses an address with port.
-pub fn read_location(bytes: &[u8]) -> Option<SocketAddr> {
+pub fn decode_socket_address(bytes: &[u8]) -> Option<SocketAddr> {
     let (ip, &[high, low, _, _]) = bytes.split_last_chunk()?;
     let port = u16::from_be_bytes([high, low]);
     Some(SocketAddr::new(read_ip(ip)?, port))
@@ -196,9 +196,9 @@ pub fn elements(nft: &mut Nft, table: &str, set: &str) -> Result<Elements, NftEr
         attributes.text(2, set);
     };
     nft.dump(kind::GET_ELEMENTS, question, |all: &mut Elements, list| {
-        for (_, element) in list.within(3).into_iter().flatten() {
+        for (_, element) in list.nested(3).into_iter().flatten() {
             let element = AttributeReader::new(element);
-            let part = |number| Some(element.within(number)?.value(1)?.to_vec());
+            let part = |number| Some(element.nested(number)?.value(1)?.to_vec());
             all.extend(part(1).map(|key| (key, part(2).unwrap_or_default())));
         }
     })

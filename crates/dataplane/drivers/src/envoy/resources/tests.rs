@@ -66,19 +66,23 @@ fn snapshot(services: &[Service]) -> Arc<Snapshot> {
     Arc::new(test_data::snapshot(services.to_vec()))
 }
 
-fn follow(composer: &mut Composer, services: &[Service]) -> bool {
+fn follow(composer: &mut ResourceBuilder, services: &[Service]) -> bool {
     let snapshot = snapshot(services);
-    composer.follow(&Arc::new(Routes::of(&snapshot)), &snapshot)
+    composer.update_routes(&Arc::new(Routes::from_snapshot(&snapshot)), &snapshot)
 }
 
-fn composed(services: &[Service]) -> Composer {
-    let mut composer = Composer::new(BIND);
+fn composed(services: &[Service]) -> ResourceBuilder {
+    let mut composer = ResourceBuilder::new(BIND);
     composer.start_encoding();
     follow(&mut composer, services);
     composer
 }
 
-fn decoded<T: Message + Name + Default>(composer: &Composer, kind: Kind, name: &str) -> T {
+fn decoded<T: Message + Name + Default>(
+    composer: &ResourceBuilder,
+    kind: ResourceType,
+    name: &str,
+) -> T {
     assert_eq!(kind.type_url(), T::type_url());
     let resource = composer.resources().unwrap().get(kind, name).expect(name);
     whole_form(&resource.encoded)
@@ -102,8 +106,8 @@ fn at(address: Option<&envoy_types::pb::envoy::config::core::v3::Address>) -> St
     format!("{}:{port}", socket.address)
 }
 
-fn endpoints(composer: &Composer, name: &str) -> Vec<(String, HealthStatus, Option<u32>)> {
-    let assignment: ClusterLoadAssignment = decoded(composer, Kind::Endpoints, name);
+fn endpoints(composer: &ResourceBuilder, name: &str) -> Vec<(String, HealthStatus, Option<u32>)> {
+    let assignment: ClusterLoadAssignment = decoded(composer, ResourceType::Endpoints, name);
     assert_eq!(assignment.cluster_name, name);
     assert_eq!(assignment.endpoints.len(), 1);
     let describe = |entry: &LbEndpoint| {
@@ -117,8 +121,12 @@ fn endpoints(composer: &Composer, name: &str) -> Vec<(String, HealthStatus, Opti
 }
 
 /// Configuration of the first filter of a listener, which has this name.
-fn filter<T: Message + Name + Default>(composer: &Composer, listener: &str, name: &str) -> T {
-    let listener: Listener = decoded(composer, Kind::Listener, listener);
+fn filter<T: Message + Name + Default>(
+    composer: &ResourceBuilder,
+    listener: &str,
+    name: &str,
+) -> T {
+    let listener: Listener = decoded(composer, ResourceType::Listener, listener);
     let filter = &listener.filter_chains[0].filters[0];
     assert_eq!(filter.name, format!("envoy.filters.network.{name}"));
     let Some(ConfigType::TypedConfig(config)) = &filter.config_type else {
@@ -128,7 +136,7 @@ fn filter<T: Message + Name + Default>(composer: &Composer, listener: &str, name
     whole_form(&config.value)
 }
 
-fn manager(composer: &Composer, name: &str) -> (HttpConnectionManager, RouteConfiguration) {
+fn manager(composer: &ResourceBuilder, name: &str) -> (HttpConnectionManager, RouteConfiguration) {
     let mut manager: HttpConnectionManager = filter(composer, name, "http_connection_manager");
     let Some(RouteSpecifier::RouteConfig(routes)) = manager.route_specifier.take() else {
         panic!("no routes");
@@ -144,11 +152,14 @@ fn action(route: &route::Route) -> &RouteAction {
 }
 
 /// Numbers of clusters, endpoint sets and listeners.
-fn counts(composer: &Composer) -> [usize; 3] {
-    Kind::ALL.map(|kind| composer.resources().unwrap().count(kind))
+fn counts(composer: &ResourceBuilder) -> [usize; 3] {
+    ResourceType::ALL.map(|kind| composer.resources().unwrap().count(kind))
 }
 
-fn changes<'a>(composer: &'a Composer, before: &Resources) -> BTreeSet<(Kind, &'a str)> {
+fn changes<'a>(
+    composer: &'a ResourceBuilder,
+    before: &Resources,
+) -> BTreeSet<(ResourceType, &'a str)> {
     let changed = composer
         .resources()
         .unwrap()
@@ -164,7 +175,7 @@ fn resources_are_those_of_go_sidecar_in_every_mode() {
         instance("2", "chat", "ws", "10.0.0.1:8002", 10002),
         instance("3", "db", "tcp", "10.0.0.1:8003", 10003),
     ]);
-    let cluster: Cluster = decoded(&composer, Kind::Cluster, "web:10001");
+    let cluster: Cluster = decoded(&composer, ResourceType::Cluster, "web:10001");
     assert_eq!(cluster.name, "web:10001");
     let eds = ClusterDiscoveryType::Type(3);
     assert_eq!(cluster.cluster_discovery_type, Some(eds));
@@ -184,7 +195,7 @@ fn resources_are_those_of_go_sidecar_in_every_mode() {
         ("web:10001", "web", &[][..]),
         ("chat:10002", "chat", &["websocket"][..]),
     ] {
-        let listener: Listener = decoded(&composer, Kind::Listener, name);
+        let listener: Listener = decoded(&composer, ResourceType::Listener, name);
         let port = name.rsplit_once(':').unwrap().1;
         let address = format!("192.168.168.168:{port}");
         assert_eq!(at(listener.address.as_ref()), address);
@@ -246,10 +257,13 @@ fn draining_instances_and_their_listener_are_kept() {
     let listener = composer
         .resources()
         .unwrap()
-        .get(Kind::Listener, "web:80")
+        .get(ResourceType::Listener, "web:80")
         .cloned();
     assert!(follow(&mut composer, &[web(1), web(2)].map(draining)));
-    let kept = composer.resources().unwrap().get(Kind::Listener, "web:80");
+    let kept = composer
+        .resources()
+        .unwrap()
+        .get(ResourceType::Listener, "web:80");
     assert_eq!(kept, listener.as_ref(), "it answers 503");
     let endpoints = endpoints(&composer, "web:80");
     assert_eq!(
@@ -281,7 +295,7 @@ fn vacant_port_has_a_listener_in_http_mode_only() {
 fn snapshot_may_be_ahead_of_the_routes() {
     let mut composer = composed(&[web(1)]);
     let routes = composer.routes.clone();
-    composer.follow(&routes, &snapshot(&[draining(web(1))]));
+    composer.update_routes(&routes, &snapshot(&[draining(web(1))]));
     assert_eq!(endpoints(&composer, "web:80")[0].1, HealthStatus::Draining);
 }
 
@@ -290,7 +304,7 @@ fn clusters_stay_without_a_route_while_instances_drain() {
     for (mode, clusters) in [("http", 2), ("tcp", 1)] {
         let goes = instance("1", "web", mode, "10.0.0.1:80", 80);
         let mut composer = composed(std::slice::from_ref(&goes));
-        composer.follow(&Arc::default(), &snapshot(&[draining(goes)]));
+        composer.update_routes(&Arc::default(), &snapshot(&[draining(goes)]));
         assert_eq!(counts(&composer), [clusters, clusters, 0], "{mode}");
     }
 }
@@ -302,10 +316,10 @@ fn change_rebuilds_its_own_resources_only() {
     assert!(!follow(&mut composer, &[web(1), db()]), "nothing changed");
 
     assert!(follow(&mut composer, &[web(1), db(), web(2)]));
-    let expected = ["web:80", "web:80:grpc"].map(|name| (Kind::Endpoints, name));
+    let expected = ["web:80", "web:80:grpc"].map(|name| (ResourceType::Endpoints, name));
     assert_eq!(changes(&composer, &before), expected.into());
     let after = composer.resources().unwrap();
-    for kind in Kind::ALL {
+    for kind in ResourceType::ALL {
         let [old, new] = [&before, after].map(|resources| resources.get(kind, "db:81").unwrap());
         assert!(Arc::ptr_eq(old, new));
     }
@@ -314,8 +328,11 @@ fn change_rebuilds_its_own_resources_only() {
 
 #[test]
 fn versions_are_hashes_of_contents() {
-    let version = |composer: &Composer| {
-        let resource = composer.resources().unwrap().get(Kind::Endpoints, "web:80");
+    let version = |composer: &ResourceBuilder| {
+        let resource = composer
+            .resources()
+            .unwrap()
+            .get(ResourceType::Endpoints, "web:80");
         resource.unwrap().version.clone()
     };
     let (one, mut two) = (composed(&[web(1), web(2)]), composed(&[web(2)]));
@@ -338,13 +355,13 @@ fn resolved_host_names_replace_addresses() {
 #[test]
 fn host_names_of_the_reserve_are_resolved() {
     let snapshot = snapshot(&[web(1)]);
-    let mut routes = Routes::of(&snapshot);
+    let mut routes = Routes::from_snapshot(&snapshot);
     let mut route = (*routes.by_port[&80]).clone();
     route.reserve = std::mem::take(&mut route.endpoints);
     routes.by_port.insert(80, route.into());
-    let mut composer = Composer::new(BIND);
+    let mut composer = ResourceBuilder::new(BIND);
     composer.start_encoding();
-    composer.follow(&Arc::new(routes), &snapshot);
+    composer.update_routes(&Arc::new(routes), &snapshot);
     assert_eq!(composer.hostnames(), BTreeSet::from(["far"]));
     let hosts = HashMap::from([("far".to_owned(), "10.9.9.9".parse().unwrap())]);
     assert!(composer.set_hosts(Arc::new(hosts)));
@@ -360,13 +377,13 @@ fn settings_change_the_resources_of_their_service() {
     );
     assert!(composer.update_service_settings(&Arc::new(service_settings.unwrap())));
     let expected = [
-        (Kind::Cluster, "web:80"),
-        (Kind::Cluster, "web:80:grpc"),
-        (Kind::Listener, "web:80"),
+        (ResourceType::Cluster, "web:80"),
+        (ResourceType::Cluster, "web:80:grpc"),
+        (ResourceType::Listener, "web:80"),
     ];
     assert_eq!(changes(&composer, &before), expected.into());
     for name in ["web:80", "web:80:grpc"] {
-        let cluster: Cluster = decoded(&composer, Kind::Cluster, name);
+        let cluster: Cluster = decoded(&composer, ResourceType::Cluster, name);
         assert_eq!(cluster.connect_timeout.unwrap().seconds, 2);
         let limits = &cluster.circuit_breakers.unwrap().thresholds[0];
         assert_eq!(limits.max_connections.map(|limit| limit.value), Some(7));
@@ -396,8 +413,8 @@ fn requests_have_an_idle_timeout_only_by_a_setting() {
     }
 }
 
-fn http_options(composer: &Composer, cluster: &str) -> Option<HttpProtocolOptions> {
-    let cluster: Cluster = decoded(composer, Kind::Cluster, cluster);
+fn http_options(composer: &ResourceBuilder, cluster: &str) -> Option<HttpProtocolOptions> {
+    let cluster: Cluster = decoded(composer, ResourceType::Cluster, cluster);
     let mut options = cluster.typed_extension_protocol_options.into_values();
     let options = options.next()?;
     Some(HttpProtocolOptions::decode(&*options.value).unwrap())
@@ -406,7 +423,7 @@ fn http_options(composer: &Composer, cluster: &str) -> Option<HttpProtocolOption
 #[test]
 fn grpc_requests_have_a_cluster_with_http2() {
     let composer = composed(&[web(1), db()]);
-    let clusters = composer.resources().unwrap().all(Kind::Cluster);
+    let clusters = composer.resources().unwrap().all(ResourceType::Cluster);
     let clusters: Vec<_> = clusters.map(|cluster| &*cluster.name).collect();
     assert_eq!(clusters, ["db:81", "web:80", "web:80:grpc"]);
     assert_eq!(http_options(&composer, "web:80"), None, "HTTP/1.1");
@@ -449,7 +466,10 @@ fn names_lead_to_ports_and_listeners() {
 fn instance_at_the_listener_address_is_left_out() {
     let own = instance("1", "loop", "tcp", "192.168.168.168:80", 80);
     let composer = composed(std::slice::from_ref(&own));
-    assert_eq!(composer.resources().unwrap().count(Kind::Listener), 0);
+    assert_eq!(
+        composer.resources().unwrap().count(ResourceType::Listener),
+        0
+    );
     let composer = composed(&[own, instance("2", "loop", "tcp", "10.0.0.1:80", 80)]);
     assert_eq!(endpoints(&composer, "loop:80").len(), 1);
 }
@@ -459,31 +479,31 @@ fn port_of_the_built_in_proxy_keeps_its_http_clusters_and_leads_them_there() {
     for (bind, placement, expected) in [
         (
             BIND,
-            Placement::builtin(routes::Intake::Redirected),
+            PortPlacement::builtin(routes::Intake::Redirected),
             Some("192.168.168.168:80"),
         ),
         (
             [0, 0, 0, 0].into(),
-            Placement::builtin(routes::Intake::Direct),
+            PortPlacement::builtin(routes::Intake::Direct),
             Some("127.0.0.1:80"),
         ),
         // The port number belongs to a container.
-        (BIND, Placement::Unserved, None),
+        (BIND, PortPlacement::Unserved, None),
     ] {
         let services = [web(1), draining(web(2)), db()];
-        let mut composer = Composer::new(bind).with_fallback(true);
+        let mut composer = ResourceBuilder::new(bind).with_fallback(true);
         composer.start_encoding();
         follow(&mut composer, &services);
-        let cluster = |composer: &Composer| {
+        let cluster = |composer: &ResourceBuilder| {
             composer
                 .resources()
                 .unwrap()
-                .get(Kind::Cluster, "web:80")
+                .get(ResourceType::Cluster, "web:80")
                 .cloned()
         };
         let before = cluster(&composer);
         let snapshot = snapshot(&services);
-        let mut routes = Routes::of(&snapshot);
+        let mut routes = Routes::from_snapshot(&snapshot);
         for port in [80, 81] {
             let route = Route {
                 placement,
@@ -491,10 +511,16 @@ fn port_of_the_built_in_proxy_keeps_its_http_clusters_and_leads_them_there() {
             };
             routes.by_port.insert(port, Arc::new(route));
         }
-        composer.follow(&Arc::new(routes), &snapshot);
-        assert_eq!(composer.resources().unwrap().count(Kind::Listener), 0);
+        composer.update_routes(&Arc::new(routes), &snapshot);
         assert_eq!(
-            composer.resources().unwrap().get(Kind::Cluster, "db:81"),
+            composer.resources().unwrap().count(ResourceType::Listener),
+            0
+        );
+        assert_eq!(
+            composer
+                .resources()
+                .unwrap()
+                .get(ResourceType::Cluster, "db:81"),
             None
         );
         assert_eq!(cluster(&composer), expected.and(before));
@@ -514,14 +540,14 @@ fn listeners_are_encoded_as_in_the_releases() {
         let listener = composer
             .resources()
             .unwrap()
-            .get(Kind::Listener, name)
+            .get(ResourceType::Listener, name)
             .unwrap();
         [
-            ListenerForm::V0_3,
-            ListenerForm::V0_4,
-            ListenerForm::Current,
+            ListenerEncoding::V0_3,
+            ListenerEncoding::V0_4,
+            ListenerEncoding::Current,
         ]
-        .map(|form| &*listener.in_form(form).version)
+        .map(|form| &*listener.in_encoding(form).version)
     };
     assert_eq!(
         versions("web:80"),
@@ -539,19 +565,19 @@ fn late_encoding_changes_neither_counts_nor_resources() {
         vec![db()],
         vec![],
     ];
-    let encoded = |composer: &Composer| {
+    let encoded = |composer: &ResourceBuilder| {
         let resources = composer.resources().unwrap();
-        Kind::ALL.map(|kind| Vec::from_iter(resources.all(kind).cloned()))
+        ResourceType::ALL.map(|kind| Vec::from_iter(resources.all(kind).cloned()))
     };
     for count in 1..=steps.len() {
-        let (mut early, mut late) = (composed(&[]), Composer::new(BIND));
+        let (mut early, mut late) = (composed(&[]), ResourceBuilder::new(BIND));
         for services in &steps[..count] {
             follow(&mut early, services);
             follow(&mut late, services);
         }
         assert!(late.resources().is_none());
         let expected = encoded(&early);
-        let counts = Kind::ALL.map(|kind| late.count(kind));
+        let counts = ResourceType::ALL.map(|kind| late.count(kind));
         assert_eq!(counts, expected.each_ref().map(Vec::len), "{count}");
         late.start_encoding();
         assert_eq!(encoded(&late), expected, "{count}");

@@ -11,7 +11,7 @@ use super::{
 };
 use proxy::{
     plane::Plane as _,
-    test_data::{self, eventually, soon},
+    test_data::{self, eventually, within_timeout},
 };
 use routes::View;
 
@@ -41,7 +41,7 @@ impl Server {
         Client::open(self.channel().await, node).await.unwrap()
     }
 
-    fn publish(&mut self, kind: Kind, names: &[&str], content: &str) {
+    fn publish(&mut self, kind: ResourceType, names: &[&str], content: &str) {
         let changes = names.iter().map(|name| (kind, *name, Some(content)));
         let resources = apply(&mut self.resources, changes);
         self.server.publish(resources.number, &resources);
@@ -65,7 +65,7 @@ async fn listen(server: &mut XdsServer) {
             tokio::task::yield_now().await;
         }
     };
-    soon("a listener", retries).await;
+    within_timeout("a listener", retries).await;
 }
 
 /// A client with the delta protocol.
@@ -77,7 +77,9 @@ struct Client {
 impl Client {
     async fn open(channel: Channel, node: &str) -> Result<Self, Status> {
         let (requests_tx, requests_rx) = mpsc::channel(16);
-        requests_tx.try_send(request(Kind::Cluster, node)).unwrap();
+        requests_tx
+            .try_send(request(ResourceType::Cluster, node))
+            .unwrap();
         let mut client = AggregatedDiscoveryServiceClient::new(channel);
         let call = client.delta_aggregated_resources(ReceiverStream::new(requests_rx));
         Ok(Self {
@@ -87,7 +89,7 @@ impl Client {
     }
 
     async fn next(&mut self) -> DeltaDiscoveryResponse {
-        let next = soon("a response", self.responses.message()).await;
+        let next = within_timeout("a response", self.responses.message()).await;
         next.unwrap().expect("the stream goes on")
     }
 
@@ -106,7 +108,7 @@ impl Client {
     }
 }
 
-fn request(kind: Kind, node: &str) -> DeltaDiscoveryRequest {
+fn request(kind: ResourceType, node: &str) -> DeltaDiscoveryRequest {
     DeltaDiscoveryRequest {
         type_url: kind.type_url(),
         node: Some(Node {
@@ -136,7 +138,7 @@ async fn first_envoy_gets_the_resources_that_were_only_counted() {
     let web = test_data::service("far", "1", "web", &[(80, 8080)]);
     let catalog = Arc::new(test_data::snapshot([web]));
     let view = View {
-        routes: Arc::new(routes::Routes::of(&catalog)),
+        routes: Arc::new(routes::Routes::from_snapshot(&catalog)),
         catalog,
         ..View::empty("", "")
     };
@@ -148,7 +150,7 @@ async fn first_envoy_gets_the_resources_that_were_only_counted() {
     let endpoint = Channel::from_shared(format!("http://{}", plane.server.address));
     let channel = endpoint.unwrap().connect().await.unwrap();
     let mut client = Client::open(channel, "late").await.unwrap();
-    soon("the news of the stream", plane.event()).await;
+    within_timeout("the news of the stream", plane.event()).await;
     let clusters = client.next().await.resources;
     assert_eq!(clusters.len(), status.resources["cluster"]);
     assert_eq!(clusters[0].name, "web:80");
@@ -164,10 +166,10 @@ async fn first_response_waits_for_routing_and_may_be_empty() {
     let status = server.until(|status| status.streams.len() == 3).await;
     assert!(status.responses.is_empty());
 
-    server.publish(Kind::Cluster, &[], "");
+    server.publish(ResourceType::Cluster, &[], "");
     for client in &mut clients {
         let response = client.next().await;
-        assert_eq!(response.type_url, Kind::Cluster.type_url());
+        assert_eq!(response.type_url, ResourceType::Cluster.type_url());
         assert_eq!(response.resources, []);
         client.answer(&response, None).await;
     }
@@ -183,12 +185,12 @@ async fn first_response_waits_for_routing_and_may_be_empty() {
 #[tokio::test]
 async fn sotw_response_is_sent_for_changes_of_its_type_only() {
     let mut server = Server::start().await;
-    server.publish(Kind::Cluster, &["a:1"], "1");
-    server.publish(Kind::Listener, &["a:1"], "1");
+    server.publish(ResourceType::Cluster, &["a:1"], "1");
+    server.publish(ResourceType::Listener, &["a:1"], "1");
     let (requests_tx, requests_rx) = mpsc::channel(16);
     let mut client = AggregatedDiscoveryServiceClient::new(server.channel().await);
     let request = |nonce: &str| DiscoveryRequest {
-        type_url: Kind::Cluster.type_url(),
+        type_url: ResourceType::Cluster.type_url(),
         response_nonce: nonce.to_owned(),
         ..DiscoveryRequest::default()
     };
@@ -196,14 +198,17 @@ async fn sotw_response_is_sent_for_changes_of_its_type_only() {
     let call = client.stream_aggregated_resources(ReceiverStream::new(requests_rx));
     let mut responses = call.await.unwrap().into_inner();
     let first = responses.message().await.unwrap().unwrap();
-    assert_eq!(first.type_url, Kind::Cluster.type_url());
+    assert_eq!(first.type_url, ResourceType::Cluster.type_url());
     assert_eq!(first.resources.len(), 1);
-    assert_eq!(first.resources[0].type_url, Kind::Cluster.type_url());
+    assert_eq!(
+        first.resources[0].type_url,
+        ResourceType::Cluster.type_url()
+    );
     assert_eq!(first.resources[0].value, b"1");
     requests_tx.send(request(&first.nonce)).await.unwrap();
     server.until(|status| !status.acks.is_empty()).await;
-    server.publish(Kind::Listener, &["a:1"], "2");
-    server.publish(Kind::Cluster, &["b:2"], "1");
+    server.publish(ResourceType::Listener, &["a:1"], "2");
+    server.publish(ResourceType::Cluster, &["b:2"], "1");
     let second = responses.message().await.unwrap().unwrap();
     assert_eq!(second.resources.len(), 2);
     assert_ne!(second.version_info, first.version_info);
@@ -213,7 +218,7 @@ async fn sotw_response_is_sent_for_changes_of_its_type_only() {
 #[tokio::test]
 async fn rejected_resource_is_reported_and_blocks_no_other() {
     let mut server = Server::start().await;
-    server.publish(Kind::Cluster, &["good:1", "bad:2", "fine:3"], "1");
+    server.publish(ResourceType::Cluster, &["good:1", "bad:2", "fine:3"], "1");
     let mut client = server.client("web-01").await;
     let message = "Error adding/updating cluster(s) bad:2: not for me";
     let first = client.next().await;
@@ -233,7 +238,7 @@ async fn rejected_resource_is_reported_and_blocks_no_other() {
     assert_eq!(rejected.words, message);
     assert_eq!(rejected.nodes, ["web-01".to_owned()].into());
     assert_eq!((status.nacks["cluster"], status.acks["cluster"]), (2, 1));
-    server.publish(Kind::Cluster, &["next:4"], "1");
+    server.publish(ResourceType::Cluster, &["next:4"], "1");
     assert_eq!(names(&client.next().await), ["next:4"].into());
     drop(client);
     server.until(|status| status.rejected.is_empty()).await;
@@ -242,7 +247,7 @@ async fn rejected_resource_is_reported_and_blocks_no_other() {
 #[tokio::test]
 async fn streams_are_limited_to_256() {
     let mut server = Server::start().await;
-    server.publish(Kind::Cluster, &["a:1"], "1");
+    server.publish(ResourceType::Cluster, &["a:1"], "1");
     let mut clients = Vec::new();
     while clients.len() < STREAMS_MAX {
         let channel = server.channel().await;
@@ -263,7 +268,7 @@ async fn streams_are_limited_to_256() {
     }
     let are_settled = |status: &EnvoyStatus| status.streams.iter().all(|stream| stream.settled);
     server.until(are_settled).await;
-    server.publish(Kind::Cluster, &["b:2"], "1");
+    server.publish(ResourceType::Cluster, &["b:2"], "1");
     for client in &mut clients {
         assert_eq!(names(&client.next().await), ["b:2"].into());
     }
@@ -272,16 +277,19 @@ async fn streams_are_limited_to_256() {
 #[tokio::test]
 async fn changes_are_merged_while_a_response_is_unanswered() {
     let mut server = Server::start().await;
-    server.publish(Kind::Cluster, &["a:1"], "0");
+    server.publish(ResourceType::Cluster, &["a:1"], "0");
     let mut client = server.client("slow").await;
     let first = client.next().await;
     for number in 1..=1000 {
-        server.publish(Kind::Cluster, &["a:1"], &number.to_string());
+        server.publish(ResourceType::Cluster, &["a:1"], &number.to_string());
     }
     // Another resource type is not blocked.
-    let listeners = request(Kind::Listener, "slow");
+    let listeners = request(ResourceType::Listener, "slow");
     client.requests_tx.send(listeners).await.unwrap();
-    assert_eq!(client.next().await.type_url, Kind::Listener.type_url());
+    assert_eq!(
+        client.next().await.type_url,
+        ResourceType::Listener.type_url()
+    );
     assert_eq!(server.status().responses["cluster"], 1);
     client.answer(&first, None).await;
     let resource = client.next().await.resources.remove(0).resource;

@@ -2,7 +2,7 @@ use std::collections::VecDeque;
 
 use proptest::prelude::*;
 
-use super::{kind_state::RETRY_FIRST, *};
+use super::{type_state::RETRY_FIRST, *};
 
 /// Simulated Envoy: applies responses, rejects configured resources, and checks the order.
 struct Client {
@@ -14,7 +14,7 @@ struct Client {
     versions: [BTreeMap<String, String>; 3],
     wants_endpoints: BTreeSet<String>,
     /// Resource versions that the client rejects.
-    refuses: BTreeSet<(Kind, String)>,
+    refuses: BTreeSet<(ResourceType, String)>,
     /// Whether the client's error messages name the rejected resource.
     is_clear: bool,
     unanswered: VecDeque<Response>,
@@ -22,7 +22,7 @@ struct Client {
 }
 
 /// Type and name of a resource, and its content unless it is removed.
-type Change<'a> = (Kind, &'a str, Option<&'a str>);
+type Change<'a> = (ResourceType, &'a str, Option<&'a str>);
 
 pub(in crate::envoy) fn apply<'a>(
     resources: &mut Resources,
@@ -38,7 +38,7 @@ pub(in crate::envoy) fn apply<'a>(
 
 /// All resources of these services.
 fn services<'a>(names: &[&'a str], content: Option<&'a str>) -> Vec<Change<'a>> {
-    let of_service = |name: &&'a str| Kind::ALL.map(|kind| (kind, *name, content));
+    let of_service = |name: &&'a str| ResourceType::ALL.map(|kind| (kind, *name, content));
     names.iter().flat_map(of_service).collect()
 }
 
@@ -73,7 +73,7 @@ impl Client {
 
     /// Subscribes as a starting Envoy does.
     fn start(mut self) -> Self {
-        for kind in [Kind::Cluster, Kind::Listener] {
+        for kind in [ResourceType::Cluster, ResourceType::Listener] {
             self.subscribe(kind);
             self.settle();
         }
@@ -87,11 +87,11 @@ impl Client {
     }
 
     /// Subscribes on a new stream, with the versions that the client has.
-    fn resubscribe(&mut self, kind: Kind) {
+    fn resubscribe(&mut self, kind: ResourceType) {
         let mut request = request(
             self.wants_endpoints
                 .iter()
-                .filter(|_| kind == Kind::Endpoints),
+                .filter(|_| kind == ResourceType::Endpoints),
         );
         if self.subscription.protocol == Protocol::Delta {
             request.initial = self.versions[kind.index()].clone().into_iter().collect();
@@ -105,22 +105,22 @@ impl Client {
     }
 
     /// Makes the client reject resources of a type with the content "bad".
-    fn refuse(&mut self, kind: Kind) {
+    fn refuse(&mut self, kind: ResourceType) {
         let version = Resource::new(&Arc::from(""), "bad".into()).version;
         self.refuses.insert((kind, version));
     }
 
-    fn send(&mut self, kind: Kind, request: Request) {
+    fn send(&mut self, kind: ResourceType, request: Request) {
         self.subscription.request(kind, request, self.now);
     }
 
-    fn subscribe(&mut self, kind: Kind) {
+    fn subscribe(&mut self, kind: ResourceType) {
         self.send(kind, Request::default());
     }
 
     /// Receives all available responses: at most one outstanding response per resource type.
     /// Returns the type and the number of resources of each outstanding one.
-    fn receive(&mut self) -> Vec<(Kind, usize)> {
+    fn receive(&mut self) -> Vec<(ResourceType, usize)> {
         while let Some(response) = self.subscription.poll(self.now) {
             assert!(
                 self.unanswered
@@ -141,7 +141,7 @@ impl Client {
             |resource: &&Arc<Resource>| self.refuses.contains(&(kind, resource.version.clone()));
         let (bad, good): (Vec<_>, Vec<_>) = response.resources.iter().partition(is_bad);
         let versions = &mut self.versions[kind.index()];
-        if is_sotw && kind != Kind::Endpoints {
+        if is_sotw && kind != ResourceType::Endpoints {
             versions.retain(|name, _| response.resources.iter().any(|sent| *sent.name == *name));
         }
         for name in &response.removed {
@@ -149,7 +149,7 @@ impl Client {
         }
         for resource in good {
             // Ignore endpoints of a cluster that has been removed meanwhile.
-            if kind != Kind::Endpoints || self.wants_endpoints.contains(&*resource.name) {
+            if kind != ResourceType::Endpoints || self.wants_endpoints.contains(&*resource.name) {
                 versions.insert(resource.name.to_string(), resource.version.clone());
             }
         }
@@ -162,7 +162,7 @@ impl Client {
         let wanted = BTreeSet::from_iter(clusters.keys().cloned());
 
         let names = self.wants_endpoints.iter();
-        let mut answer = request(names.filter(|_| is_sotw && kind == Kind::Endpoints));
+        let mut answer = request(names.filter(|_| is_sotw && kind == ResourceType::Endpoints));
         answer.nonce = response.nonce;
         if !bad.is_empty() {
             self.refused_responses += 1;
@@ -171,14 +171,14 @@ impl Client {
             answer.error = Some(lines + "rejected");
         }
         self.send(kind, answer);
-        if kind == Kind::Cluster && wanted != self.wants_endpoints {
+        if kind == ResourceType::Cluster && wanted != self.wants_endpoints {
             let before = std::mem::replace(&mut self.wants_endpoints, wanted.clone());
             let mut change = request(&wanted);
             if !is_sotw {
                 change.names.retain(|name| !before.contains(name));
                 change.unsubscribe = before.difference(&wanted).cloned().collect();
             }
-            self.send(Kind::Endpoints, change);
+            self.send(ResourceType::Endpoints, change);
         }
         Some(())
     }
@@ -199,7 +199,7 @@ impl Client {
         panic!("the exchange does not settle");
     }
 
-    fn names(&self, kind: Kind) -> Vec<&str> {
+    fn names(&self, kind: ResourceType) -> Vec<&str> {
         self.versions[kind.index()]
             .keys()
             .map(String::as_str)
@@ -213,11 +213,14 @@ const BOTH: [Protocol; 2] = [Protocol::Sotw, Protocol::Delta];
 fn empty_response_is_sent_once_routing_begins() {
     for protocol in BOTH {
         let mut client = Client::new(protocol);
-        client.subscribe(Kind::Cluster);
-        client.subscribe(Kind::Listener);
+        client.subscribe(ResourceType::Cluster);
+        client.subscribe(ResourceType::Listener);
         assert_eq!(client.subscription.poll(client.now), None);
         client.publish([]);
-        assert_eq!(client.receive(), [(Kind::Cluster, 0), (Kind::Listener, 0)]);
+        assert_eq!(
+            client.receive(),
+            [(ResourceType::Cluster, 0), (ResourceType::Listener, 0)]
+        );
         client.settle();
         assert!(client.subscription.is_settled());
         assert_eq!(client.subscription.poll(client.now), None);
@@ -228,9 +231,9 @@ fn empty_response_is_sent_once_routing_begins() {
 fn only_changes_are_sent() {
     for protocol in BOTH {
         let mut client = Client::with(protocol, &["a:1", "b:2"]).start();
-        assert_eq!(client.names(Kind::Listener), ["a:1", "b:2"]);
-        client.publish([(Kind::Endpoints, "a:1", Some("2"))]);
-        assert_eq!(client.receive(), [(Kind::Endpoints, 1)]);
+        assert_eq!(client.names(ResourceType::Listener), ["a:1", "b:2"]);
+        client.publish([(ResourceType::Endpoints, "a:1", Some("2"))]);
+        assert_eq!(client.receive(), [(ResourceType::Endpoints, 1)]);
     }
 }
 
@@ -239,7 +242,7 @@ fn new_stream_continues_from_the_initial_versions() {
     let mut client = Client::with(Protocol::Delta, &["a:1", "b:2"]).start();
     client.reconnect();
     client.publish([services(&["b:2"], None), services(&["c:3"], Some("1"))].concat());
-    for kind in Kind::ALL {
+    for kind in ResourceType::ALL {
         client.resubscribe(kind);
     }
     client.receive();
@@ -247,7 +250,7 @@ fn new_stream_continues_from_the_initial_versions() {
         assert!(response.resources.iter().all(|sent| &*sent.name == "c:3"));
     }
     client.settle();
-    for kind in Kind::ALL {
+    for kind in ResourceType::ALL {
         assert_eq!(client.names(kind), ["a:1", "c:3"], "{kind:?}");
     }
 }
@@ -256,8 +259,8 @@ fn new_stream_continues_from_the_initial_versions() {
 fn cluster_changed_between_streams_gets_its_endpoints_again() {
     let mut client = Client::with(Protocol::Delta, &["a:1"]).start();
     client.reconnect();
-    client.publish([(Kind::Cluster, "a:1", Some("2"))]);
-    for kind in [Kind::Cluster, Kind::Endpoints] {
+    client.publish([(ResourceType::Cluster, "a:1", Some("2"))]);
+    for kind in [ResourceType::Cluster, ResourceType::Endpoints] {
         client.resubscribe(kind);
         assert_eq!(client.receive().last(), Some(&(kind, 1)));
     }
@@ -268,10 +271,10 @@ fn sotw_response_on_a_new_stream_removes_nothing() {
     let mut client = Client::with(Protocol::Sotw, &["a:1"]).start();
     client.reconnect();
     // Subscribe to all types before answering any response.
-    for kind in Kind::ALL {
+    for kind in ResourceType::ALL {
         client.resubscribe(kind);
     }
-    client.settle_with(|client| assert_eq!(client.names(Kind::Listener), ["a:1"]));
+    client.settle_with(|client| assert_eq!(client.names(ResourceType::Listener), ["a:1"]));
     assert!(client.subscription.is_settled());
 }
 
@@ -280,8 +283,8 @@ fn listener_is_replaced_without_a_gap() {
     for protocol in BOTH {
         let mut client = Client::with(protocol, &["a:80"]).start();
         client.publish([services(&["a:80"], None), services(&["b:80"], Some("1"))].concat());
-        client.settle_with(|client| assert_eq!(client.names(Kind::Listener).len(), 1));
-        for kind in Kind::ALL {
+        client.settle_with(|client| assert_eq!(client.names(ResourceType::Listener).len(), 1));
+        for kind in ResourceType::ALL {
             assert_eq!(client.names(kind), ["b:80"]);
         }
     }
@@ -291,7 +294,8 @@ fn listener_is_replaced_without_a_gap() {
 fn grpc_cluster_arrives_before_its_listener_and_outlives_it() {
     const GRPC: &str = "a:1:grpc";
     let with_grpc = |content| {
-        let of_grpc = [Kind::Cluster, Kind::Endpoints].map(|kind| (kind, GRPC, content));
+        let of_grpc =
+            [ResourceType::Cluster, ResourceType::Endpoints].map(|kind| (kind, GRPC, content));
         services(&["a:1"], content).into_iter().chain(of_grpc)
     };
     for protocol in BOTH {
@@ -299,14 +303,14 @@ fn grpc_cluster_arrives_before_its_listener_and_outlives_it() {
         for content in [Some("1"), None] {
             client.publish(with_grpc(content));
             client.settle_with(|client| {
-                let has_listener = !client.names(Kind::Listener).is_empty();
-                for kind in [Kind::Cluster, Kind::Endpoints] {
+                let has_listener = !client.names(ResourceType::Listener).is_empty();
+                for kind in [ResourceType::Cluster, ResourceType::Endpoints] {
                     assert!(!has_listener || client.names(kind).contains(&GRPC));
                 }
             });
             let count = usize::from(content.is_some());
-            assert_eq!(client.names(Kind::Listener).len(), count);
-            assert_eq!(client.names(Kind::Endpoints).len(), 2 * count);
+            assert_eq!(client.names(ResourceType::Listener).len(), count);
+            assert_eq!(client.names(ResourceType::Endpoints).len(), 2 * count);
         }
     }
 }
@@ -314,12 +318,15 @@ fn grpc_cluster_arrives_before_its_listener_and_outlives_it() {
 #[test]
 fn listener_does_not_depend_on_a_rejected_cluster_for_grpc() {
     let mut client = Client::with(Protocol::Delta, &["a:1"]);
-    client.publish([Kind::Cluster, Kind::Endpoints].map(|kind| (kind, "a:1:grpc", Some("bad"))));
-    client.refuse(Kind::Cluster);
+    client.publish(
+        [ResourceType::Cluster, ResourceType::Endpoints]
+            .map(|kind| (kind, "a:1:grpc", Some("bad"))),
+    );
+    client.refuse(ResourceType::Cluster);
     let mut client = client.start();
-    client.now += WAIT_MAX;
+    client.now += DEPENDENCY_WAIT_MAX;
     client.settle();
-    assert_eq!(client.names(Kind::Listener), ["a:1"]);
+    assert_eq!(client.names(ResourceType::Listener), ["a:1"]);
 }
 
 #[test]
@@ -331,20 +338,23 @@ fn rejected_resource_is_isolated_reported_once_and_retried() {
     ] {
         let mut client = Client::with(protocol, &["a:1", "b:2", "d:4", "e:5"]);
         client.publish(services(&["bad:3"], Some("bad")));
-        client.refuse(Kind::Listener);
+        client.refuse(ResourceType::Listener);
         client.is_clear = is_clear;
         let mut client = client.start();
-        assert_eq!(client.names(Kind::Listener), ["a:1", "b:2", "d:4", "e:5"]);
+        assert_eq!(
+            client.names(ResourceType::Listener),
+            ["a:1", "b:2", "d:4", "e:5"]
+        );
         let rejections = client.subscription.rejections();
         let rejected = Vec::from_iter(rejections.map(|rejection| (rejection.kind, rejection.name)));
-        assert_eq!(rejected, [(Kind::Listener, "bad:3".into())]);
+        assert_eq!(rejected, [(ResourceType::Listener, "bad:3".into())]);
 
         // The rejected resource does not block others, and is not sent again by itself.
         let refused = client.refused_responses;
         assert!(refused <= 4, "{refused}");
         client.publish(services(&["f:6"], Some("1")));
         client.settle();
-        assert_eq!(client.names(Kind::Listener).len(), 5);
+        assert_eq!(client.names(ResourceType::Listener).len(), 5);
         assert_eq!(client.refused_responses, refused);
         let deadline = client.subscription.deadline().unwrap();
         assert_eq!(deadline - client.now, RETRY_FIRST);
@@ -354,7 +364,7 @@ fn rejected_resource_is_isolated_reported_once_and_retried() {
         client.refuses.clear();
         client.now = client.subscription.deadline().unwrap();
         client.settle();
-        assert_eq!(client.names(Kind::Listener).len(), 6);
+        assert_eq!(client.names(ResourceType::Listener).len(), 6);
         assert_eq!(client.subscription.rejections().count(), 0);
     }
 }
@@ -363,18 +373,18 @@ fn rejected_resource_is_isolated_reported_once_and_retried() {
 fn listener_of_a_rejected_cluster_is_not_sent() {
     let mut client = Client::new(Protocol::Delta);
     client.publish(services(&["bad:3"], Some("bad")));
-    client.refuse(Kind::Cluster);
+    client.refuse(ResourceType::Cluster);
     let mut client = client.start();
-    client.now += 2 * WAIT_MAX;
+    client.now += 2 * DEPENDENCY_WAIT_MAX;
     client.settle();
-    assert!(client.names(Kind::Listener).is_empty());
+    assert!(client.names(ResourceType::Listener).is_empty());
 
     client.publish(services(&["bad:3"], None));
     client.settle();
     assert_eq!(client.subscription.rejections().count(), 0);
     client.publish(services(&["bad:3"], Some("2")));
     client.settle();
-    assert_eq!(client.names(Kind::Listener), ["bad:3"]);
+    assert_eq!(client.names(ResourceType::Listener), ["bad:3"]);
 }
 
 #[test]
@@ -384,8 +394,8 @@ fn named_subscription_gets_only_its_resources_and_removals() {
         (Protocol::Sotw, Vec::new()),
     ] {
         let mut client = Client::with(protocol, &["a:1", "b:2"]);
-        client.send(Kind::Endpoints, request(["b:2", "missing:9"]));
-        assert_eq!(client.receive(), [(Kind::Endpoints, 1)]);
+        client.send(ResourceType::Endpoints, request(["b:2", "missing:9"]));
+        assert_eq!(client.receive(), [(ResourceType::Endpoints, 1)]);
         assert_eq!(&*client.unanswered[0].resources[0].name, "b:2");
         assert_eq!(client.unanswered[0].removed, removed);
     }
@@ -395,8 +405,11 @@ fn named_subscription_gets_only_its_resources_and_removals() {
 fn resent_cluster_gets_its_endpoints_again() {
     for protocol in BOTH {
         let mut client = Client::with(protocol, &["a:1"]).start();
-        client.publish([(Kind::Cluster, "a:1", Some("2"))]);
-        assert_eq!(client.receive(), [(Kind::Cluster, 1), (Kind::Endpoints, 1)]);
+        client.publish([(ResourceType::Cluster, "a:1", Some("2"))]);
+        assert_eq!(
+            client.receive(),
+            [(ResourceType::Cluster, 1), (ResourceType::Endpoints, 1)]
+        );
         client.settle();
         assert!(client.subscription.is_settled());
     }
@@ -406,12 +419,15 @@ fn resent_cluster_gets_its_endpoints_again() {
 fn dependencies_delay_a_change_for_one_second_at_most() {
     // The client never answers the response with clusters.
     let mut client = Client::with(Protocol::Delta, &["a:1"]);
-    client.subscribe(Kind::Cluster);
-    client.subscribe(Kind::Listener);
-    assert_eq!(client.receive(), [(Kind::Cluster, 1)]);
-    client.now += WAIT_MAX;
+    client.subscribe(ResourceType::Cluster);
+    client.subscribe(ResourceType::Listener);
+    assert_eq!(client.receive(), [(ResourceType::Cluster, 1)]);
+    client.now += DEPENDENCY_WAIT_MAX;
     assert_eq!(client.subscription.deadline(), Some(client.now));
-    assert_eq!(client.receive(), [(Kind::Cluster, 1), (Kind::Listener, 1)]);
+    assert_eq!(
+        client.receive(),
+        [(ResourceType::Cluster, 1), (ResourceType::Listener, 1)]
+    );
 }
 
 #[test]
@@ -419,17 +435,17 @@ fn no_deadline_is_due_while_waiting_for_an_acknowledgement() {
     let mut client = Client::with(Protocol::Delta, &["a:1"]).start();
     // The first listener is sent and not answered. The next one waits for its cluster, which is not
     // answered either.
-    client.publish([(Kind::Listener, "a:1", Some("2"))]);
+    client.publish([(ResourceType::Listener, "a:1", Some("2"))]);
     client.receive();
     client.publish(services(&["b:2"], Some("1")));
     for _ in 0..3 {
         client.receive();
         let deadline = client.subscription.deadline();
         assert!(deadline.is_none_or(|due| due > client.now), "{deadline:?}");
-        client.now += WAIT_MAX;
+        client.now += DEPENDENCY_WAIT_MAX;
     }
     client.settle();
-    assert_eq!(client.names(Kind::Listener), ["a:1", "b:2"]);
+    assert_eq!(client.names(ResourceType::Listener), ["a:1", "b:2"]);
     assert_eq!(client.subscription.deadline(), None);
 }
 
@@ -469,7 +485,7 @@ proptest! {
         // In state of the world, a client that does not name the rejected resource loses resources that
         // are sent separately.
         client.is_clear = is_clear || !is_delta;
-        client.refuse(Kind::Listener);
+        client.refuse(ResourceType::Listener);
         for step in steps {
             match step {
                 Step::Set(name, changed, number) => {
@@ -483,7 +499,7 @@ proptest! {
                 Step::Receive => drop(client.receive()),
                 Step::Answer => drop(client.answer()),
                 Step::Wait(millis) => {
-                    // All responses are answered, and the time step is below `WAIT_MAX`, so that the
+                    // All responses are answered, and the time step is below `DEPENDENCY_WAIT_MAX`, so that the
                     // order always holds.
                     client.settle();
                     client.now += Duration::from_millis(millis);
@@ -491,7 +507,7 @@ proptest! {
             }
         }
         client.settle();
-        for kind in Kind::ALL {
+        for kind in ResourceType::ALL {
             let accepted = client.resources.all(kind).filter(|resource| !client.refuses.contains(&(kind, resource.version.clone())));
             let expected = BTreeMap::from_iter(accepted.map(|resource| (resource.name.to_string(), resource.version.clone())));
             prop_assert_eq!(&client.versions[kind.index()], &expected, "{:?}", kind);
@@ -504,9 +520,9 @@ fn listener_of_an_earlier_release_stays_until_its_inputs_change() {
     let name: Arc<str> = "web:80".into();
     let listener = |inputs: &str| {
         let resource = Resource::new(&name, format!("{inputs} current").into())
-            .with_former(ListenerForm::V0_4, format!("{inputs} 0.4").into())
-            .with_former(ListenerForm::V0_3, format!("{inputs} 0.3").into());
-        [(Kind::Listener, name.clone(), Some(resource))]
+            .with_legacy_encoding(ListenerEncoding::V0_4, format!("{inputs} 0.4").into())
+            .with_legacy_encoding(ListenerEncoding::V0_3, format!("{inputs} 0.3").into());
+        [(ResourceType::Listener, name.clone(), Some(resource))]
     };
     for (protocol, before, expected, after_change) in [
         (Protocol::Delta, "a 0.3", "a 0.3", "b current"),
@@ -523,7 +539,7 @@ fn listener_of_an_earlier_release_stays_until_its_inputs_change() {
         client.publish(services(&["web:80"], Some(before)));
         let mut client = client.start();
         let mut first = Request {
-            version: version_of(client.resources.all(Kind::Listener)),
+            version: version_of(client.resources.all(ResourceType::Listener)),
             ..Request::default()
         };
         if before.ends_with("current") {
@@ -531,15 +547,15 @@ fn listener_of_an_earlier_release_stays_until_its_inputs_change() {
         }
         client.resources.apply(listener("a"));
         client.reconnect();
-        client.resubscribe(Kind::Cluster);
-        client.resubscribe(Kind::Endpoints);
+        client.resubscribe(ResourceType::Cluster);
+        client.resubscribe(ResourceType::Endpoints);
         match protocol {
-            Protocol::Delta => client.resubscribe(Kind::Listener),
-            Protocol::Sotw => client.send(Kind::Listener, first),
+            Protocol::Delta => client.resubscribe(ResourceType::Listener),
+            Protocol::Sotw => client.send(ResourceType::Listener, first),
         }
         let assert_holds = |client: &mut Client, content: &str| {
             client.settle();
-            let version = &client.versions[Kind::Listener.index()]["web:80"];
+            let version = &client.versions[ResourceType::Listener.index()]["web:80"];
             let expected = Resource::new(&name, content.into()).version;
             assert_eq!(*version, expected, "{protocol:?} {before} {content}");
         };

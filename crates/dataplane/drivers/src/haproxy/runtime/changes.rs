@@ -6,7 +6,7 @@ use super::{
     plan::{self, DesiredBackends, ObservedState, RuntimeCommand},
     state::{self, CommandOutcome},
 };
-use crate::haproxy::{error::HaproxyError, reconciliation::Scope, socket::AdminSession};
+use crate::haproxy::{error::HaproxyError, reconciliation::ReconcileScope, socket::AdminSession};
 
 /// Maximum number of plans per check: the first may free pools for the second.
 const PLANS_PER_CHECK_MAX: usize = 4;
@@ -17,27 +17,27 @@ const DELETIONS_PER_CHECK_MAX: usize = 500;
 
 /// Sends commands until HAProxy reaches the desired state, beginning with those of `plan`. Returns the ServicePorts
 /// without a pool.
-pub(super) async fn send(
+pub(super) async fn apply_plan(
     session: &mut AdminSession,
     mut plan: plan::Plan,
     observed: &mut ObservedState,
     wanted: &DesiredBackends,
-    scope: Scope,
+    scope: ReconcileScope,
 ) -> Result<Vec<u16>, HaproxyError> {
     let mut refusal = None;
     let mut touched = BTreeSet::new();
     for _ in 0..PLANS_PER_CHECK_MAX {
         if plan.changes.is_empty() {
-            if scope == Scope::Change {
-                plan.cleaning
+            if scope == ReconcileScope::Change {
+                plan.cleanup
                     .retain(|command| command.pool().is_some_and(|pool| touched.contains(&pool)));
             }
-            delete_idle_servers(session, observed, &plan.cleaning).await?;
+            delete_idle_servers(session, observed, &plan.cleanup).await?;
             return Ok(plan.unplaced.into_keys().collect());
         }
         for command in &plan.changes {
             let response = session.send(&command.to_string()).await?;
-            if let CommandOutcome::Refused(reason) = state::outcome(command, &response) {
+            if let CommandOutcome::Rejected(reason) = state::parse_outcome(command, &response) {
                 refusal = Some(format!("\"{command}\": {reason:?}"));
             }
             touched.extend(command.pool());
@@ -50,7 +50,7 @@ pub(super) async fn send(
         plan = plan::plan(observed, wanted);
     }
     let refusal = refusal.unwrap_or_else(|| "all changes, although it reported success".to_owned());
-    Err(HaproxyError::Refused(refusal))
+    Err(HaproxyError::CommandRejected(refusal))
 }
 
 /// Deletes disabled servers once their last connection has closed. If the server's host has stopped
@@ -63,9 +63,11 @@ async fn delete_idle_servers(
     let lost = std::sync::LazyLock::new(lost_peers);
     for command in cleaning.iter().take(DELETIONS_PER_CHECK_MAX) {
         let response = session.send(&command.to_string()).await?;
-        match (state::outcome(command, &response), command) {
-            (CommandOutcome::Refused(reason), _) => {
-                return Err(HaproxyError::Refused(format!("\"{command}\": {reason:?}")));
+        match (state::parse_outcome(command, &response), command) {
+            (CommandOutcome::Rejected(reason), _) => {
+                return Err(HaproxyError::CommandRejected(format!(
+                    "\"{command}\": {reason:?}"
+                )));
             }
             (CommandOutcome::Busy, RuntimeCommand::DeleteServer(pool, name)) => {
                 let servers = observed.pools.get(pool);

@@ -21,7 +21,7 @@ use tracing::{info, warn};
 use super::{
     changes,
     layout::{DESCRIPTION_PREFIX, Layout, LayoutSettings, STATISTICS_PORT},
-    master::READY_PAUSE,
+    master::READY_POLL_INTERVAL,
     plan::{self, DesiredBackends, ObservedState, Pool},
     published::{OpenPorts, needed_by_containers},
     start_files,
@@ -31,11 +31,11 @@ use crate::haproxy::{
     HaproxyConfig,
     capacity::ProcessLimits,
     error::HaproxyError,
-    process::Process,
-    reconciliation::{Haproxy, Scope},
+    process::HaproxyProcess,
+    reconciliation::{HaproxyContext, ReconcileScope},
     signals,
     socket::AdminSession,
-    without_itself,
+    without_self_loops,
 };
 use sys::backoff::Backoff;
 use sys::lock;
@@ -43,18 +43,18 @@ use sys::lock;
 /// How long a running HAProxy's admin socket may refuse connections before HAProxy is replaced.
 const UNREACHABLE_MAX: Duration = Duration::from_secs(1);
 /// Time after a reload during which the replaced worker may still answer at the socket.
-const REPLACED_WITHIN: Duration = Duration::from_secs(2);
+const WORKER_OVERLAP_MAX: Duration = Duration::from_secs(2);
 /// Minimum interval between planned reloads. It doubles with each failed reload, up to the maximum.
-const RELOAD_PAUSE_MIN: Duration = Duration::from_secs(1);
-const RELOAD_PAUSE_MAX: Duration = Duration::from_secs(64);
+const RELOAD_BACKOFF_MIN: Duration = Duration::from_secs(1);
+const RELOAD_BACKOFF_MAX: Duration = Duration::from_secs(64);
 /// Minimum interval between starts. It doubles with each start in a row, up to the maximum.
-const START_PAUSE_MIN: Duration = Duration::from_millis(250);
-const START_PAUSE_MAX: Duration = Duration::from_secs(8);
+const START_BACKOFF_MIN: Duration = Duration::from_millis(250);
+const START_BACKOFF_MAX: Duration = Duration::from_secs(8);
 /// Maximum number of starts and reloads in one reconciliation.
 const PASSES_MAX: usize = 4;
 
 /// Outcome of one reconciliation pass. `Continue` requests another pass, after a start or reload.
-type Pass = Result<ControlFlow<()>, HaproxyError>;
+type PassResult = Result<ControlFlow<()>, HaproxyError>;
 
 /// State of runtime mode.
 #[derive(Debug)]
@@ -65,7 +65,7 @@ pub(in crate::haproxy) struct RuntimeMode {
     /// Ports at which HAProxy must not listen.
     reserved: BTreeSet<u16>,
     lock: Option<fs::File>,
-    wanted: DesiredBackends,
+    desired: DesiredBackends,
     /// The worker's PID and state, if the last pass brought it to the desired state.
     observed: Option<(u32, ObservedState)>,
     /// Layout of the HAProxy that ran last; `None` until this agent has seen one.
@@ -91,27 +91,28 @@ impl RuntimeMode {
             own_ports,
             reserved: BTreeSet::new(),
             lock: None,
-            wanted: DesiredBackends::new(),
+            desired: DesiredBackends::new(),
             observed: None,
             layout: None,
             ports: OpenPorts::default(),
             replaced: None,
             is_stale: true,
             unreachable_since: None,
-            starts: Backoff::new(START_PAUSE_MIN, START_PAUSE_MAX),
-            reloads: Backoff::new(RELOAD_PAUSE_MIN, RELOAD_PAUSE_MAX),
+            starts: Backoff::new(START_BACKOFF_MIN, START_BACKOFF_MAX),
+            reloads: Backoff::new(RELOAD_BACKOFF_MIN, RELOAD_BACKOFF_MAX),
         }
     }
 
     /// Makes HAProxy serve the routes of `view`.
     pub(in crate::haproxy) async fn reconcile(
         &mut self,
-        haproxy: &mut Haproxy,
+        haproxy: &mut HaproxyContext,
         view: &View,
-        scope: Scope,
+        scope: ReconcileScope,
     ) -> Result<(), HaproxyError> {
-        if scope == Scope::Change {
-            self.wanted = plan::wanted(&without_itself(&view.routes, haproxy.bind));
+        if scope == ReconcileScope::Change {
+            self.desired =
+                plan::to_desired_backends(&without_self_loops(&view.routes, haproxy.bind));
             self.reserved = needed_by_containers(view);
             self.reserved.extend(&self.own_ports);
         }
@@ -119,11 +120,13 @@ impl RuntimeMode {
             self.lock = Some(start_files::lock(&haproxy.process.config.dir)?);
         }
         for _ in 0..PASSES_MAX {
-            let outcome = self.pass(haproxy, scope).await;
+            let outcome = self.reconcile_once(haproxy, scope).await;
             let missing = match &outcome {
                 Ok(ControlFlow::Continue(())) => continue,
-                Err(HaproxyError::Ports(ports) | HaproxyError::Pools(ports)) => &ports[..],
-                Ok(_) | Err(HaproxyError::Unsaved(_)) => &[],
+                Err(
+                    HaproxyError::PortsUnavailable(ports) | HaproxyError::PoolsExhausted(ports),
+                ) => &ports[..],
+                Ok(_) | Err(HaproxyError::StartFilesOutdated(_)) => &[],
                 Err(_) => return outcome.map(drop),
             };
             let missing = missing.iter().map(|port| (Protocol::Tcp, *port));
@@ -131,10 +134,14 @@ impl RuntimeMode {
             haproxy.served.routes = view.routes.number;
             return outcome.map(drop);
         }
-        Err(HaproxyError::Pausing)
+        Err(HaproxyError::RestartBackoff)
     }
 
-    async fn pass(&mut self, haproxy: &mut Haproxy, scope: Scope) -> Pass {
+    async fn reconcile_once(
+        &mut self,
+        haproxy: &mut HaproxyContext,
+        scope: ReconcileScope,
+    ) -> PassResult {
         let settled = self.observed.take();
         let Some((mut session, worker)) = self.connect(&haproxy.process).await? else {
             return self.start(haproxy).await;
@@ -142,7 +149,7 @@ impl RuntimeMode {
         haproxy.status.is_running = Some(true);
         let layout = match &self.layout {
             Some(layout) if layout.description() == worker.description => layout.clone(),
-            _ => match self.identify(&haproxy.process, &worker).await? {
+            _ => match self.find_running_layout(&haproxy.process, &worker).await? {
                 Some(layout) if layout.asked == self.settings => {
                     info!(pid = worker.pid, "taking over the running HAProxy");
                     self.set_layout(layout.clone());
@@ -154,19 +161,19 @@ impl RuntimeMode {
                         "HAProxy runs with other settings, replacing it"
                     );
                     let old = other.unwrap_or_else(|| Layout::assumed(&self.settings));
-                    let next = self.decide(haproxy, Some(&old)).await?;
+                    let next = self.compute_layout(haproxy, Some(&old)).await?;
                     let observed = (worker.pid, state::read(&mut session).await?);
                     return self.reload(haproxy, &old, next, observed).await;
                 }
             },
         };
         let settled = settled.filter(|(pid, _)| *pid == worker.pid);
-        let expects_no_change = scope == Scope::Whole && settled.is_some();
+        let expects_no_change = scope == ReconcileScope::Whole && settled.is_some();
         let mut observed = match settled {
-            Some((_, observed)) if scope == Scope::Change => observed,
+            Some((_, observed)) if scope == ReconcileScope::Change => observed,
             _ => state::read(&mut session).await?,
         };
-        let plan = plan::plan(&observed, &self.wanted);
+        let plan = plan::plan(&observed, &self.desired);
         self.is_stale |= !plan.changes.is_empty();
         if expects_no_change && let Some(first) = plan.changes.first() {
             let differences = plan.changes.len();
@@ -174,15 +181,17 @@ impl RuntimeMode {
             warn!(differences, %first, "another program changed HAProxy's state, restoring it");
         }
         let unplaced =
-            changes::send(&mut session, plan, &mut observed, &self.wanted, scope).await?;
+            changes::apply_plan(&mut session, plan, &mut observed, &self.desired, scope).await?;
         self.observed = Some((worker.pid, observed));
         let saved = match scope {
-            Scope::Whole => self.update_start_files(&haproxy.process),
-            Scope::Change => Ok(()),
+            ReconcileScope::Whole => self.update_start_files(&haproxy.process),
+            ReconcileScope::Change => Ok(()),
         };
-        let next = self.extend(haproxy, &layout, &worker, unplaced).await?;
+        let next = self
+            .reload_if_needed(haproxy, &layout, &worker, unplaced)
+            .await?;
         match saved {
-            Err(error) if next.is_break() => Err(HaproxyError::Unsaved(Box::new(error))),
+            Err(error) if next.is_break() => Err(HaproxyError::StartFilesOutdated(Box::new(error))),
             _ => Ok(next),
         }
     }
@@ -190,11 +199,11 @@ impl RuntimeMode {
     /// Opens a session with the current worker; `None` if HAProxy has to be started.
     async fn connect(
         &mut self,
-        process: &Process,
+        process: &HaproxyProcess,
     ) -> Result<Option<(AdminSession, WorkerIdentity)>, HaproxyError> {
         loop {
             let mut session = match AdminSession::open(&process.config.admin_socket()).await {
-                Err(error) if error.is_absence() => {
+                Err(error) if error.is_not_listening() => {
                     let since = self.unreachable_since.get_or_insert_with(Instant::now);
                     let runs = self.layout.is_some() && process.master().is_some();
                     if runs && since.elapsed() < UNREACHABLE_MAX {
@@ -205,26 +214,26 @@ impl RuntimeMode {
                 session => session?,
             };
             self.unreachable_since = None;
-            let worker = state::identity(&mut session).await?;
+            let worker = state::read_identity(&mut session).await?;
             // Both workers accept connections for a moment after a reload.
             let replaced = self.replaced.filter(|(pid, _)| *pid == worker.pid);
-            if replaced.is_none_or(|(_, time)| time.elapsed() >= REPLACED_WITHIN) {
+            if replaced.is_none_or(|(_, time)| time.elapsed() >= WORKER_OVERLAP_MAX) {
                 return Ok(Some((session, worker)));
             }
-            tokio::time::sleep(READY_PAUSE).await;
+            tokio::time::sleep(READY_POLL_INTERVAL).await;
         }
     }
 
     /// Finds the layout of a HAProxy that was started by another agent or restarted by another program.
-    async fn identify(
+    async fn find_running_layout(
         &self,
-        process: &Process,
+        process: &HaproxyProcess,
         worker: &WorkerIdentity,
     ) -> Result<Option<Layout>, HaproxyError> {
         let (config, description) = (&process.config, &worker.description);
         if !description.starts_with(DESCRIPTION_PREFIX) {
             let socket = config.admin_socket().display().to_string();
-            return Err(HaproxyError::Foreign(socket, description.clone()));
+            return Err(HaproxyError::Unmanaged(socket, description.clone()));
         }
         process.check_version().await?;
         Ok(start_files::find_layout(&config.dir, description))
@@ -232,17 +241,17 @@ impl RuntimeMode {
 
     /// Ensures that HAProxy listens on every wanted port, has a pool for it, and logs only to a receiver. Reloads it if
     /// that helps.
-    async fn extend(
+    async fn reload_if_needed(
         &mut self,
-        haproxy: &mut Haproxy,
+        haproxy: &mut HaproxyContext,
         layout: &Layout,
         worker: &WorkerIdentity,
         unplaced: Vec<u16>,
-    ) -> Pass {
-        let wanted = self.wanted.keys().copied();
-        let missing: Vec<u16> = wanted.filter(|port| !layout.covers(*port)).collect();
+    ) -> PassResult {
+        let wanted = self.desired.keys().copied();
+        let missing: Vec<u16> = wanted.filter(|port| !layout.listens_on(*port)).collect();
         let has_closed = !lock(&self.ports.closed).is_empty();
-        let occupies = has_closed || self.reserved.iter().any(|port| layout.covers(*port));
+        let occupies = has_closed || self.reserved.iter().any(|port| layout.listens_on(*port));
         // A reload closes idle client connections, so logging is switched off only while HAProxy is
         // idle. During the reload backoff, a logging change must not delay the confirmation of
         // routes.
@@ -252,8 +261,8 @@ impl RuntimeMode {
         if missing.is_empty() && unplaced.is_empty() && !occupies && !switches_log {
             return Ok(ControlFlow::Break(()));
         }
-        let next = self.decide(haproxy, Some(layout)).await?;
-        let opens = missing.iter().any(|port| next.covers(*port));
+        let next = self.compute_layout(haproxy, Some(layout)).await?;
+        let opens = missing.iter().any(|port| next.listens_on(*port));
         let grows = (next.http, next.tcp) != (layout.http, layout.tcp);
         let helps = opens || grows || occupies || switches_log;
         match self.observed.take_if(|_| helps) {
@@ -263,28 +272,29 @@ impl RuntimeMode {
                     "reloaded HAProxy and handed over its ports");
                 Ok(reloaded)
             }
-            None if unplaced.is_empty() => Err(HaproxyError::Ports(missing)),
-            None => Err(HaproxyError::Pools(unplaced)),
+            None if unplaced.is_empty() => Err(HaproxyError::PortsUnavailable(missing)),
+            None => Err(HaproxyError::PoolsExhausted(unplaced)),
         }
     }
 
-    async fn decide(
+    async fn compute_layout(
         &self,
-        haproxy: &Haproxy,
+        haproxy: &HaproxyContext,
         old: Option<&Layout>,
     ) -> Result<Layout, HaproxyError> {
         let (settings, old, reserved) =
             (self.settings.clone(), old.cloned(), self.reserved.clone());
-        let needed: BTreeSet<u16> = self.wanted.keys().copied().collect();
+        let needed: BTreeSet<u16> = self.desired.keys().copied().collect();
         let mut needs = BTreeMap::new();
-        for backend in self.wanted.values() {
+        for backend in self.desired.values() {
             *needs.entry(backend.kind).or_default() += 1;
         }
-        let limits = ProcessLimits::of(haproxy.process.master());
+        let limits = ProcessLimits::for_master(haproxy.process.master());
         let decide =
-            move || Layout::decide(settings, old.as_ref(), &needed, &reserved, &needs, limits);
+            move || Layout::compute(settings, old.as_ref(), &needed, &reserved, &needs, limits);
         let decided = sys::task::spawn_blocking(decide).await;
-        let mut layout = decided.map_err(|error| HaproxyError::Late(error.to_string()))??;
+        let mut layout =
+            decided.map_err(|error| HaproxyError::NotResponding(error.to_string()))??;
         layout.is_silent = !haproxy.has_syslog;
         Ok(layout)
     }
@@ -292,34 +302,34 @@ impl RuntimeMode {
     /// Replaces a worker by one with this layout and the current state.
     async fn reload(
         &mut self,
-        haproxy: &mut Haproxy,
+        haproxy: &mut HaproxyContext,
         old: &Layout,
         layout: Layout,
         (worker, observed): (u32, ObservedState),
-    ) -> Pass {
+    ) -> PassResult {
         if let Some(due) = self.reloads.pending() {
             return Err(HaproxyError::Deferred(due));
         }
         let process = &haproxy.process;
         let reloaded = async {
-            self.write(process, &layout, &observed)?;
+            self.write_start_files(process, &layout, &observed)?;
             process.replace_worker(worker, &layout).await
         };
         if let Err(error) = reloaded.await {
-            self.reloads.delay();
+            self.reloads.next_deadline();
             // Restore the files that are known to work, for the next start.
-            self.write(process, old, &observed)?;
+            self.write_start_files(process, old, &observed)?;
             return Err(error);
         }
         self.reloads.reset();
-        self.reloads.delay();
+        self.reloads.next_deadline();
         self.replaced = Some((worker, Instant::now()));
         haproxy.status.count_reload(false);
-        Ok(self.started(layout))
+        Ok(self.on_started(layout))
     }
 
     /// Starts HAProxy with all wanted services.
-    async fn start(&mut self, haproxy: &mut Haproxy) -> Pass {
+    async fn start(&mut self, haproxy: &mut HaproxyContext) -> PassResult {
         let process = &haproxy.process;
         let is_running = process.master().is_some();
         haproxy.status.is_running = Some(is_running);
@@ -328,24 +338,24 @@ impl RuntimeMode {
             Some(due) if haproxy.status.trouble.is_some() => {
                 return Err(HaproxyError::Deferred(due));
             }
-            Some(_) => return Err(HaproxyError::Pausing),
-            None => self.starts.delay(),
+            Some(_) => return Err(HaproxyError::RestartBackoff),
+            None => self.starts.next_deadline(),
         };
         let last = start_files::read_layout(&process.config.dir);
         // A HAProxy that still runs will be replaced, so its ports do not count as taken by another program.
         let old = last.as_ref().filter(|_| is_running);
-        let mut layout = self.decide(haproxy, old).await?;
-        if let Err(error) = self.write(process, &layout, &ObservedState::default()) {
+        let mut layout = self.compute_layout(haproxy, old).await?;
+        if let Err(error) = self.write_start_files(process, &layout, &ObservedState::default()) {
             // Fall back to the last good files.
             layout = last.ok_or(error)?;
         }
         process.start_master(&layout).await?;
         info!("HAProxy was started");
         haproxy.status.count_reload(self.layout.is_some());
-        Ok(self.started(layout))
+        Ok(self.on_started(layout))
     }
 
-    fn started(&mut self, layout: Layout) -> ControlFlow<()> {
+    fn on_started(&mut self, layout: Layout) -> ControlFlow<()> {
         lock(&self.ports.closed).clear();
         if !layout.has_statistics {
             warn!(
@@ -365,22 +375,22 @@ impl RuntimeMode {
     }
 
     /// Writes start files with the wanted services, in the pools that they have in `observed`.
-    fn write(
+    fn write_start_files(
         &self,
-        process: &Process,
+        process: &HaproxyProcess,
         layout: &Layout,
         observed: &ObservedState,
     ) -> Result<(), HaproxyError> {
         let pools = Pool::all(layout.http, layout.tcp);
-        let state = plan::expected_state(observed, &self.wanted, pools);
+        let state = plan::expected_state(observed, &self.desired, pools);
         start_files::write(&process.config.dir, layout, &state)
     }
 
-    fn update_start_files(&mut self, process: &Process) -> Result<(), HaproxyError> {
+    fn update_start_files(&mut self, process: &HaproxyProcess) -> Result<(), HaproxyError> {
         if self.is_stale
             && let (Some(layout), Some((_, observed))) = (&self.layout, &self.observed)
         {
-            self.write(process, layout, observed)?;
+            self.write_start_files(process, layout, observed)?;
             self.is_stale = false;
         }
         Ok(())
@@ -388,12 +398,12 @@ impl RuntimeMode {
 
     /// Stops controlling HAProxy. It keeps running, or drains and exits if the agent leaves the
     /// cluster.
-    pub(in crate::haproxy) fn end(&mut self, process: &Process, leaving: bool) {
+    pub(in crate::haproxy) fn end(&mut self, process: &HaproxyProcess, leaving: bool) {
         if let Err(error) = self.update_start_files(process) {
             warn!(%error, "cannot update HAProxy's files");
         }
         if leaving && self.lock.is_some() {
-            process.pids().into_iter().for_each(signals::finish);
+            process.pids().into_iter().for_each(signals::soft_stop);
         }
     }
 }
@@ -426,12 +436,12 @@ mod tests {
             }
         };
         let mut plane = test_script::plane(&config);
-        let view = View::of_routes(routes::Routes::default());
+        let view = View::from_routes(routes::Routes::default());
         tokio::join!(serving, plane.apply(&view));
         let status = plane.report();
-        let trouble = status.trouble.unwrap().cause;
+        let trouble = status.error.unwrap().cause;
         assert_contains(&trouble, "runtime mode needs HAProxy 2.6 or later");
-        let proxy::plane::Detail::Haproxy(detail) = status.detail else {
+        let proxy::plane::PlaneDetail::Haproxy(detail) = status.detail else {
             panic!("not the status of HAProxy: {:?}", status.detail);
         };
         assert_eq!(detail.state, crate::haproxy::State::Failed);

@@ -27,7 +27,7 @@ use crate::haproxy::{
 /// Port of the statistics page, as in Go Sidecar.
 pub(super) const STATISTICS_PORT: u16 = 3212;
 /// Version of the configuration format. A new version makes the agent replace a running configuration.
-const FORMAT: u32 = 3;
+const FORMAT_VERSION: u32 = 3;
 /// The `maxconn` to use if the descriptor limit certainly allows it.
 const CONNECTIONS_MAX: u64 = 16_384;
 
@@ -46,7 +46,7 @@ pub(super) struct LayoutSettings {
 impl LayoutSettings {
     pub(super) fn new(config: &HaproxyConfig, bind: IpAddr) -> Self {
         Self {
-            format: FORMAT,
+            format: FORMAT_VERSION,
             bind,
             ports: config.ports.clone(),
             http: config.pools.http,
@@ -86,7 +86,7 @@ impl Layout {
     ///
     /// # Errors
     /// When the address itself is not available.
-    pub(super) fn decide(
+    pub(super) fn compute(
         settings: LayoutSettings,
         old: Option<&Self>,
         needed: &BTreeSet<u16>,
@@ -112,11 +112,11 @@ impl Layout {
             if open.len() >= budget {
                 break;
             }
-            if open.contains(&port) || old.is_some_and(|old| old.covers(port)) {
+            if open.contains(&port) || old.is_some_and(|old| old.listens_on(port)) {
                 open.insert(port);
                 continue;
             }
-            match probe(SocketAddr::new(bind, port)) {
+            match probe_bind(SocketAddr::new(bind, port)) {
                 Ok(()) => drop(open.insert(port)),
                 Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
                     return Err(HaproxyError::Address(bind, error));
@@ -126,7 +126,8 @@ impl Layout {
             }
         }
         let statistics = SocketAddr::from(([0, 0, 0, 0], STATISTICS_PORT));
-        let has_statistics = old.is_some_and(|old| old.has_statistics) || probe(statistics).is_ok();
+        let has_statistics =
+            old.is_some_and(|old| old.has_statistics) || probe_bind(statistics).is_ok();
         let pools = |kind, configured: u16, had: Option<u16>| {
             let needed = needs.get(&kind).copied().unwrap_or_default();
             let mut count = configured.max(had.unwrap_or_default());
@@ -167,7 +168,7 @@ impl Layout {
     }
 
     /// Whether HAProxy listens on this port.
-    pub(super) fn covers(&self, port: u16) -> bool {
+    pub(super) fn listens_on(&self, port: u16) -> bool {
         self.open.iter().any(|range| range.contains(&port))
     }
 
@@ -190,7 +191,7 @@ pub(super) const DESCRIPTION_PREFIX: &str = "sidecar-runtime-";
 /// # Errors
 /// The error from `bind`: `AddrInUse` if another process listens on this address or on the
 /// wildcard.
-pub(crate) fn probe(address: SocketAddr) -> io::Result<()> {
+pub(crate) fn probe_bind(address: SocketAddr) -> io::Result<()> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     // As in HAProxy: closed connections do not block the port.
     socket.set_reuse_address(true)?;
@@ -220,7 +221,7 @@ pub(super) mod tests {
 
     pub(in super::super) fn settings(ports: &[RangeInclusive<u16>]) -> LayoutSettings {
         LayoutSettings {
-            format: FORMAT,
+            format: FORMAT_VERSION,
             bind: Ipv4Addr::new(127, 77, 0, 1).into(),
             ports: ports.to_vec(),
             http: 2,
@@ -248,7 +249,7 @@ pub(super) mod tests {
             descriptors,
             processors: 2,
         };
-        Layout::decide(settings, old, &needed, &[24_007].into(), &needs, limits)
+        Layout::compute(settings, old, &needed, &[24_007].into(), &needs, limits)
     }
 
     /// An address where all ports are free.
@@ -271,7 +272,9 @@ pub(super) mod tests {
                 24_020..=24_020
             ]
         );
-        assert!(layout.covers(24_002) && !layout.covers(24_003) && !layout.covers(24_007));
+        assert!(
+            layout.listens_on(24_002) && !layout.listens_on(24_003) && !layout.listens_on(24_007)
+        );
         // Closing would not be enough: the child of a parallel test has a copy of the socket until it executes its program.
         socket2::SockRef::from(&foreign)
             .shutdown(std::net::Shutdown::Read)

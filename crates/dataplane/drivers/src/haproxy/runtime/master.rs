@@ -8,23 +8,23 @@ use tokio::time::{Instant, sleep};
 use super::{layout::Layout, state};
 use crate::haproxy::{
     error::HaproxyError,
-    process::Process,
-    signals::UnreachableWorkers,
+    process::HaproxyProcess,
+    signals::UnsignallableWorkers,
     socket::{AdminSession, send_to_master},
 };
 
 /// Timeout for a new worker. With thousands of ports it takes a fraction of a second.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay between connection attempts to a HAProxy that is starting.
-pub(super) const READY_PAUSE: Duration = Duration::from_millis(10);
+pub(super) const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Grace period before a start or reload is checked for failure. HAProxy writes its pid file only
 /// at the end of its startup.
-const FOUND_WITHIN: Duration = Duration::from_millis(500);
+const STARTUP_GRACE: Duration = Duration::from_millis(500);
 /// Oldest version that can add servers over its socket.
 const VERSION_MIN: (u32, u32) = (2, 6);
 const MASTER_SOCKET: &str = "master.sock";
 
-impl Process {
+impl HaproxyProcess {
     pub(super) fn master(&self) -> Option<Pid> {
         self.pids().first().copied()
     }
@@ -47,19 +47,19 @@ impl Process {
         // Look up the master first: it re-executes itself, and briefly has neither a pid file nor a
         // command line.
         let master = self.master();
-        let replaced = UnreachableWorkers::of(master.as_slice());
+        let replaced = UnsignallableWorkers::find(master.as_slice());
         self.reload().await?;
         self.wait_for_worker(layout, master, Some(old)).await?;
-        replaced.finish();
+        replaced.soft_stop();
         Ok(())
     }
 
     /// Checks that this version can add servers at run time.
     pub(super) async fn check_version(&self) -> Result<(), HaproxyError> {
         match self.version().await {
-            Some((number, version)) if number < VERSION_MIN => {
-                Err(HaproxyError::Version(self.config.binary.clone(), version))
-            }
+            Some((number, version)) if number < VERSION_MIN => Err(
+                HaproxyError::UnsupportedVersion(self.config.binary.clone(), version),
+            ),
             _ => Ok(()),
         }
     }
@@ -74,15 +74,15 @@ impl Process {
             match send_to_master(&socket, "reload", START_TIMEOUT).await {
                 // The master re-executes itself after a start or reload, and does not listen until
                 // then.
-                Err(error) if error.is_absence() && Instant::now() < deadline => {
-                    sleep(READY_PAUSE).await;
+                Err(error) if error.is_not_listening() && Instant::now() < deadline => {
+                    sleep(READY_POLL_INTERVAL).await;
                 }
                 response => break response.map_err(HaproxyError::Master)?,
             }
         };
         match response.strip_prefix("Success=0") {
             Some(log) => Err(HaproxyError::Reload(
-                self.reason(log.trim_start_matches(['\n', '-'])),
+                self.failure_reason(log.trim_start_matches(['\n', '-'])),
             )),
             None => Ok(()),
         }
@@ -104,7 +104,8 @@ impl Process {
         let (description, socket) = (layout.description(), self.config.admin_socket());
         let begun = Instant::now();
         loop {
-            let worker = async { state::identity(&mut AdminSession::open(&socket).await?).await };
+            let worker =
+                async { state::read_identity(&mut AdminSession::open(&socket).await?).await };
             let obstacle = match worker.await {
                 Ok(worker) if worker.description == description && Some(worker.pid) != old => {
                     return Ok(());
@@ -113,15 +114,21 @@ impl Process {
                 Err(error) => error.to_string(),
             };
             match master {
-                _ if begun.elapsed() <= FOUND_WITHIN => sleep(READY_PAUSE).await,
-                _ if begun.elapsed() > START_TIMEOUT => return Err(HaproxyError::Late(obstacle)),
-                None if self.is_running() == Some(false) => return Err(HaproxyError::Pausing),
-                Some(pid) if test_kill_process(pid).is_err() => return Err(HaproxyError::Pausing),
+                _ if begun.elapsed() <= STARTUP_GRACE => sleep(READY_POLL_INTERVAL).await,
+                _ if begun.elapsed() > START_TIMEOUT => {
+                    return Err(HaproxyError::NotResponding(obstacle));
+                }
+                None if self.is_running() == Some(false) => {
+                    return Err(HaproxyError::RestartBackoff);
+                }
+                Some(pid) if test_kill_process(pid).is_err() => {
+                    return Err(HaproxyError::RestartBackoff);
+                }
                 // Versions before 2.7 give the reason only in the log.
                 Some(_) if self.has_failed_reload().await => {
-                    return Err(HaproxyError::Reload(self.logged_reason()));
+                    return Err(HaproxyError::Reload(self.failure_reason_from_log()));
                 }
-                _ => sleep(READY_PAUSE * 10).await,
+                _ => sleep(READY_POLL_INTERVAL * 10).await,
             }
         }
     }
@@ -136,18 +143,18 @@ mod tests {
     use proxy::test_data::assert_contains;
 
     /// A process with a script in place of HAProxy, and its directory.
-    fn process(script: &str) -> (Process, tempfile::TempDir) {
+    fn process(script: &str) -> (HaproxyProcess, tempfile::TempDir) {
         let dir = tempfile::tempdir().unwrap();
         let binary = test_script::haproxy(dir.path(), &format!("#!/bin/sh\n{script}\n"));
         let config = test_script::runtime_config(dir.path(), binary.to_str().unwrap());
-        (Process::new(config), dir)
+        (HaproxyProcess::new(config), dir)
     }
 
     #[tokio::test]
     async fn missing_program_is_named_with_its_setting() {
         let dir = tempfile::tempdir().unwrap();
         let config = test_script::runtime_config(dir.path(), "no-such-haproxy");
-        let error = Process::new(config).reload().await.unwrap_err();
+        let error = HaproxyProcess::new(config).reload().await.unwrap_err();
         assert_contains(&error.to_string(), "no-such-haproxy cannot be started: ");
         assert_eq!(error.problem().command, "SIDECAR_HAPROXY_BINARY=haproxy");
     }

@@ -25,7 +25,7 @@ mod state;
 pub(super) use self::{
     driver::RuntimeMode,
     published::needed_by_containers,
-    state::{identity, ports_of_pools},
+    state::{ports_of_pools, read_identity},
 };
 #[cfg(target_os = "linux")]
-pub(crate) use self::{layout::probe, start_files::LOCK_FILE};
+pub(crate) use self::{layout::probe_bind, start_files::LOCK_FILE};

@@ -16,11 +16,11 @@ use std::{
 
 use catalog::ProxyMode;
 
-use super::super::template::sanitized;
+use super::super::template::sanitize_name;
 use routes::{Endpoint, Route, Routes};
 
 /// Map from ServicePort to pool. HAProxy names it by its path relative to the working directory.
-pub(super) const MAP: &str = "current/ports.map";
+pub(super) const PORT_MAP: &str = "current/ports.map";
 /// Maximum length of a server name, in bytes, without the number that makes it unique.
 const NAME_BYTES_MAX: usize = 120;
 
@@ -125,13 +125,13 @@ pub(super) struct DesiredBackend {
 pub(super) type DesiredBackends = BTreeMap<u16, DesiredBackend>;
 
 /// Converts routes to the desired state.
-pub(super) fn wanted(routes: &Routes) -> DesiredBackends {
+pub(super) fn to_desired_backends(routes: &Routes) -> DesiredBackends {
     let desired_backend = |route: &Route| DesiredBackend {
         kind: match route.mode {
             ProxyMode::Http | ProxyMode::Ws => PoolKind::Http,
             ProxyMode::Tcp => PoolKind::Tcp,
         },
-        targets: targets(route),
+        targets: desired_servers(route),
     };
     let by_port = routes.by_port.iter();
     by_port
@@ -141,28 +141,28 @@ pub(super) fn wanted(routes: &Routes) -> DesiredBackends {
 
 /// Merges instances that share an address into one server, with the name of the first and their largest
 /// weight, as in the other data planes. Separate servers would count the address several times.
-fn targets(route: &Route) -> BTreeSet<DesiredServer> {
+fn desired_servers(route: &Route) -> BTreeSet<DesiredServer> {
     let mut by_address = BTreeMap::<SocketAddr, DesiredServer>::new();
     for endpoint in &route.endpoints {
         by_address
             .entry(endpoint.address)
             .and_modify(|server| server.weight = server.weight.max(endpoint.weight))
-            .or_insert_with(|| target(endpoint));
+            .or_insert_with(|| desired_server(endpoint));
     }
     by_address.into_values().collect()
 }
 
-fn target(endpoint: &Endpoint) -> DesiredServer {
+fn desired_server(endpoint: &Endpoint) -> DesiredServer {
     DesiredServer {
-        name: reduced(&format!("{}-{}", endpoint.hostname, endpoint.id)),
+        name: server_name(&format!("{}-{}", endpoint.hostname, endpoint.id)),
         address: endpoint.address,
         weight: endpoint.weight,
     }
 }
 
 /// Replaces every character outside `a-z0-9-` with `-`, as Go Sidecar does, and truncates the result.
-fn reduced(text: &str) -> String {
-    let mut name = sanitized(text);
+fn server_name(text: &str) -> String {
+    let mut name = sanitize_name(text);
     name.truncate(NAME_BYTES_MAX);
     name
 }
@@ -195,7 +195,7 @@ pub(super) struct ObservedState {
     /// Map entries by ServicePort. Only manual changes cause more than one value.
     pub(super) ports: BTreeMap<u16, BTreeSet<String>>,
     /// HAProxy's references to map entries with invalid keys.
-    pub(super) strays: Vec<String>,
+    pub(super) invalid_entries: Vec<String>,
     /// All pools, with their servers.
     pub(super) pools: BTreeMap<Pool, BTreeMap<String, ObservedServer>>,
 }
@@ -211,7 +211,7 @@ pub(super) enum RuntimeCommand {
     AddPort(u16, Pool),
     SetPort(u16, Pool),
     DeletePort(u16),
-    DeleteStray(String),
+    DeleteInvalidEntry(String),
     /// Stops new connections. Existing ones continue.
     Disable(Pool, String),
     /// Deletes a server. HAProxy rejects this while the server has connections.
@@ -227,9 +227,10 @@ impl RuntimeCommand {
             | Self::SetWeight(pool, ..)
             | Self::Disable(pool, _)
             | Self::DeleteServer(pool, _) => Some(*pool),
-            Self::AddPort(..) | Self::SetPort(..) | Self::DeletePort(_) | Self::DeleteStray(_) => {
-                None
-            }
+            Self::AddPort(..)
+            | Self::SetPort(..)
+            | Self::DeletePort(_)
+            | Self::DeleteInvalidEntry(_) => None,
         }
     }
 }
@@ -248,10 +249,10 @@ impl fmt::Display for RuntimeCommand {
             Self::SetWeight(pool, name, weight) => {
                 write!(f, "set weight {pool}/{name} {weight}")
             }
-            Self::AddPort(port, pool) => write!(f, "add map {MAP} {port} {pool}"),
-            Self::SetPort(port, pool) => write!(f, "set map {MAP} {port} {pool}"),
-            Self::DeletePort(port) => write!(f, "del map {MAP} {port}"),
-            Self::DeleteStray(reference) => write!(f, "del map {MAP} #{reference}"),
+            Self::AddPort(port, pool) => write!(f, "add map {PORT_MAP} {port} {pool}"),
+            Self::SetPort(port, pool) => write!(f, "set map {PORT_MAP} {port} {pool}"),
+            Self::DeletePort(port) => write!(f, "del map {PORT_MAP} {port}"),
+            Self::DeleteInvalidEntry(reference) => write!(f, "del map {PORT_MAP} #{reference}"),
             Self::Disable(pool, name) => write!(f, "set server {pool}/{name} state maint"),
             Self::DeleteServer(pool, name) => write!(f, "del server {pool}/{name}"),
         }
@@ -265,7 +266,7 @@ pub(super) struct Plan {
     pub(super) changes: Vec<RuntimeCommand>,
     /// Commands that delete disabled servers. Each may have to wait for the server's last
     /// connection.
-    pub(super) cleaning: Vec<RuntimeCommand>,
+    pub(super) cleanup: Vec<RuntimeCommand>,
     /// Wanted ServicePorts without a pool, for now: `changes` may free pools for the next plan.
     pub(super) unplaced: BTreeMap<u16, PoolKind>,
 }
@@ -294,10 +295,10 @@ pub(super) fn plan(observed: &ObservedState, wanted: &DesiredBackends) -> Plan {
     }
     mapping.extend(
         observed
-            .strays
+            .invalid_entries
             .iter()
             .cloned()
-            .map(RuntimeCommand::DeleteStray),
+            .map(RuntimeCommand::DeleteInvalidEntry),
     );
 
     let placed = placed.iter();
@@ -311,7 +312,7 @@ pub(super) fn plan(observed: &ObservedState, wanted: &DesiredBackends) -> Plan {
             .map_or(&nothing, |port| &wanted[port].targets);
         let mut kept = HashSet::new();
         for target in targets {
-            match find(servers, target) {
+            match find_server(servers, target) {
                 Some((name, server)) => {
                     kept.insert(name.as_str());
                     if server.state != ServerState::Ready {
@@ -325,7 +326,7 @@ pub(super) fn plan(observed: &ObservedState, wanted: &DesiredBackends) -> Plan {
                         ));
                     }
                 }
-                None => add(*pool, servers, target, &mut adding),
+                None => add_server(*pool, servers, target, &mut adding),
             }
         }
         let all = servers.iter();
@@ -334,7 +335,7 @@ pub(super) fn plan(observed: &ObservedState, wanted: &DesiredBackends) -> Plan {
                 removing.push(RuntimeCommand::Disable(*pool, name.clone()));
             }
             let delete = RuntimeCommand::DeleteServer(*pool, name.clone());
-            plan.cleaning.push(delete);
+            plan.cleanup.push(delete);
         }
     }
     plan.changes = [adding, mapping, removing].concat();
@@ -396,7 +397,7 @@ fn choose_pool<'a>(
         desired_backend
             .targets
             .iter()
-            .any(|target| base(name) == target.name && server.address == Some(target.address))
+            .any(|target| base_name(name) == target.name && server.address == Some(target.address))
     };
     let rests = |server: &ObservedServer| server.state == ServerState::Maintenance;
     let of_kind = |(pool, _): &FreePool<'_>| pool.kind == desired_backend.kind;
@@ -420,7 +421,7 @@ fn choose_pool<'a>(
 }
 
 /// Finds the server of an endpoint: by its address, and by its name with or without a number.
-fn find<'a>(
+fn find_server<'a>(
     servers: &'a BTreeMap<String, ObservedServer>,
     target: &DesiredServer,
 ) -> Option<(&'a String, &'a ObservedServer)> {
@@ -428,19 +429,19 @@ fn find<'a>(
         .range(target.name.clone()..)
         .take_while(|(name, _)| name.starts_with(&target.name))
         .filter(|(name, server)| {
-            base(name) == target.name && server.address == Some(target.address)
+            base_name(name) == target.name && server.address == Some(target.address)
         })
         .min_by_key(|(_, server)| server.state != ServerState::Ready)
 }
 
 /// Returns a server name without the number that makes it unique. Sanitized names contain no dots.
-fn base(name: &str) -> &str {
+fn base_name(name: &str) -> &str {
     name.split_once('.').map_or(name, |(base, _)| base)
 }
 
 /// Adds a server with its endpoint's name. A number is appended if the name is in use, by the same
 /// endpoint at another address or by an endpoint with the same sanitized name.
-fn add(
+fn add_server(
     pool: Pool,
     servers: &BTreeMap<String, ObservedServer>,
     target: &DesiredServer,
@@ -493,7 +494,7 @@ pub(super) fn expected_state(
     // The first plan may free pools for the second, and the third only deletes servers.
     for _ in 0..3 {
         let plan = plan(&start, wanted);
-        for command in plan.changes.iter().chain(&plan.cleaning) {
+        for command in plan.changes.iter().chain(&plan.cleanup) {
             start.apply(command);
         }
     }
@@ -542,8 +543,8 @@ impl ObservedState {
                 }
             }
             RuntimeCommand::DeletePort(port) => drop(self.ports.remove(port)),
-            RuntimeCommand::DeleteStray(reference) => {
-                self.strays.retain(|stray| stray != reference);
+            RuntimeCommand::DeleteInvalidEntry(reference) => {
+                self.invalid_entries.retain(|stray| stray != reference);
             }
             RuntimeCommand::DeleteServer(pool, name) => {
                 if let Some(servers) = self.pools.get_mut(pool) {

@@ -18,7 +18,7 @@ use std::{
 
 use super::{
     layout::{Layout, STATISTICS_PORT},
-    plan::{MAP, ObservedState, PoolKind, ServerState},
+    plan::{ObservedState, PORT_MAP, PoolKind, ServerState},
 };
 use crate::haproxy::error::HaproxyError;
 
@@ -34,29 +34,29 @@ const LAYOUT: &str = "layout.json";
 const IS_GRPC: &str = "req.fhdr(content-type) -m reg ^application/grpc([+;]|$)";
 
 /// Adds the path to an error.
-fn at(path: &Path) -> impl FnOnce(io::Error) -> HaproxyError {
+fn file_error(path: &Path) -> impl FnOnce(io::Error) -> HaproxyError {
     move |error| HaproxyError::Files(path.to_owned(), error)
 }
 
 /// Creates the directory, writable by the agent's user only: write access to it controls HAProxy.
-fn create(dir: &Path) -> Result<(), HaproxyError> {
+fn create_directory(dir: &Path) -> Result<(), HaproxyError> {
     let mut builder = fs::DirBuilder::new();
     builder
         .recursive(true)
         .mode(0o755)
         .create(dir)
-        .map_err(at(dir))
+        .map_err(file_error(dir))
 }
 
 /// Locks the directory for one agent: two would revert each other's changes.
 pub(super) fn lock(dir: &Path) -> Result<fs::File, HaproxyError> {
-    create(dir)?;
+    create_directory(dir)?;
     let path = dir.join(LOCK_FILE);
-    let file = fs::File::create(&path).map_err(at(&path))?;
+    let file = fs::File::create(&path).map_err(file_error(&path))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(fs::TryLockError::WouldBlock) => Err(HaproxyError::Locked(dir.display().to_string())),
-        Err(fs::TryLockError::Error(error)) => Err(at(&path)(error)),
+        Err(fs::TryLockError::Error(error)) => Err(file_error(&path)(error)),
     }
 }
 
@@ -70,25 +70,27 @@ pub(super) fn write(
     let now = fs::read_link(&link).unwrap_or_default();
     let next = GENERATIONS[usize::from(now == Path::new(GENERATIONS[0]))];
     let into = dir.join(next);
-    create(&into)?;
+    create_directory(&into)?;
     let json = serde_json::to_string(layout).map_err(io::Error::from);
     for (name, text) in [
-        (CONFIG, config(layout, state)),
-        (MAP_FILE, map(state)),
-        (LAYOUT, json.map_err(at(&into))?),
+        (CONFIG, render_config(layout, state)),
+        (MAP_FILE, render_map(state)),
+        (LAYOUT, json.map_err(file_error(&into))?),
     ] {
         let path = into.join(name);
-        fs::write(&path, text).map_err(at(&path))?;
+        fs::write(&path, text).map_err(file_error(&path))?;
         let mode = fs::Permissions::from_mode(0o600);
-        fs::set_permissions(&path, mode).map_err(at(&path))?;
+        fs::set_permissions(&path, mode).map_err(file_error(&path))?;
     }
     let fresh = dir.join("current.new");
     match fs::remove_file(&fresh) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(at(&fresh)(error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            return Err(file_error(&fresh)(error));
+        }
         _ => {}
     }
-    symlink(next, &fresh).map_err(at(&fresh))?;
-    fs::rename(&fresh, &link).map_err(at(&link))
+    symlink(next, &fresh).map_err(file_error(&fresh))?;
+    fs::rename(&fresh, &link).map_err(file_error(&link))
 }
 
 /// Returns the layout of the current files; `None` if it is missing or invalid.
@@ -108,7 +110,7 @@ pub(super) fn find_layout(dir: &Path, description: &str) -> Option<Layout> {
     layouts.find(|layout| layout.description() == description)
 }
 
-fn map(state: &ObservedState) -> String {
+fn render_map(state: &ObservedState) -> String {
     let mut text = String::new();
     for (port, values) in &state.ports {
         text.extend(values.iter().map(|value| format!("{port} {value}\n")));
@@ -116,13 +118,13 @@ fn map(state: &ObservedState) -> String {
     text
 }
 
-fn config(layout: &Layout, state: &ObservedState) -> String {
+fn render_config(layout: &Layout, state: &ObservedState) -> String {
     let mut text = String::from(
         "# Made by sidecar, which writes it anew with every change: do not edit.\n\
          # HAProxy starts with this; after that it is told over admin.sock.\n\n",
     );
-    text += &global(layout);
-    text += &frontend(layout);
+    text += &render_global(layout);
+    text += &render_frontend(layout);
     if layout.has_statistics {
         text += &format!(
             "\nfrontend stats\n    mode http\n    bind 0.0.0.0:{STATISTICS_PORT}\n    \
@@ -144,17 +146,17 @@ fn config(layout: &Layout, state: &ObservedState) -> String {
              srvtcpka-idle 10s\n    srvtcpka-intvl 3s\n    srvtcpka-cnt 4\n    \
              balance roundrobin\n"
         );
-        text += &pools(kind, state);
+        text += &render_pools(kind, state);
     }
     text
 }
 
-fn global(layout: &Layout) -> String {
+fn render_global(layout: &Layout) -> String {
     let mut text = format!("global\n    description {}\n", layout.description());
     for (word, name) in [("user", &layout.asked.user), ("group", &layout.asked.group)] {
         // Only root can change the user.
         if !name.is_empty() && rustix::process::geteuid().is_root() {
-            text += &format!("    {word} \"{}\"\n", quoted(name));
+            text += &format!("    {word} \"{}\"\n", escape_double_quoted(name));
         }
     }
     text += &format!("    maxconn {}\n", layout.connections);
@@ -178,7 +180,7 @@ fn global(layout: &Layout) -> String {
 /// Renders the single frontend for all ports. The map gives the pool of each port; connections to
 /// other ports are rejected. The client timeout is long because a gRPC client may be idle within a
 /// request; between requests the timeout is short.
-fn frontend(layout: &Layout) -> String {
+fn render_frontend(layout: &Layout) -> String {
     let mut text = String::from("frontend sidecar\n    mode tcp\n");
     for range in &layout.open {
         let first = SocketAddr::new(layout.asked.bind, *range.start());
@@ -187,14 +189,14 @@ fn frontend(layout: &Layout) -> String {
     text + &format!(
         "    log global\n    option dontlognull\n    option clitcpka\n    timeout client 24h\n    \
          timeout http-request 1m\n    timeout http-keep-alive 1m\n    \
-         tcp-request connection reject unless {{ dst_port,map({MAP}) -m found }}\n    \
-         tcp-request content switch-mode http if {{ dst_port,map({MAP}) -m beg h }}\n    \
-         use_backend %[dst_port,map({MAP}),regsub(^h,g)] if {{ {IS_GRPC} }}\n    \
-         use_backend %[dst_port,map({MAP})]\n"
+         tcp-request connection reject unless {{ dst_port,map({PORT_MAP}) -m found }}\n    \
+         tcp-request content switch-mode http if {{ dst_port,map({PORT_MAP}) -m beg h }}\n    \
+         use_backend %[dst_port,map({PORT_MAP}),regsub(^h,g)] if {{ {IS_GRPC} }}\n    \
+         use_backend %[dst_port,map({PORT_MAP})]\n"
     )
 }
 
-fn pools(kind: PoolKind, state: &ObservedState) -> String {
+fn render_pools(kind: PoolKind, state: &ObservedState) -> String {
     let mut text = String::new();
     for (pool, servers) in state.pools.iter().filter(|(pool, _)| pool.kind == kind) {
         text += &format!("backend {pool}\n");
@@ -209,7 +211,7 @@ fn pools(kind: PoolKind, state: &ObservedState) -> String {
 }
 
 /// Escapes text for HAProxy's double quotes. The settings reject blanks and control characters.
-fn quoted(word: &str) -> String {
+fn escape_double_quoted(word: &str) -> String {
     let mut text = String::with_capacity(word.len());
     for character in word.chars() {
         if matches!(character, '"' | '\\' | '$') {
@@ -261,7 +263,7 @@ mod tests {
 
     #[test]
     fn files_contain_ports_pools_and_servers() {
-        let text = config(&layout(), &state());
+        let text = render_config(&layout(), &state());
         for part in [
             "    bind 127.77.0.1:24100-24104\n    bind 127.77.0.1:24106-24106\n",
             "backend h0\n    server a-1 10.0.0.1:80 weight 100\n    server a-1.2 [fd00::1]:80 weight 100\nbackend h1\n",
@@ -272,7 +274,7 @@ mod tests {
             assert!(text.contains(part), "{part}\n{text}");
         }
         assert!(!text.contains("user"), "{text}");
-        assert_eq!(map(&state()), "24100 h0\n24101 t0\n");
+        assert_eq!(render_map(&state()), "24100 h0\n24101 t0\n");
     }
 
     #[test]
@@ -309,6 +311,6 @@ mod tests {
 
     #[test]
     fn quotes_backslashes_and_dollars_are_escaped() {
-        assert_eq!(quoted(r#"a"b\c$d"#), r#"a\"b\\c\$d"#);
+        assert_eq!(escape_double_quoted(r#"a"b\c$d"#), r#"a\"b\\c\$d"#);
     }
 }

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use super::plan::{MAP, ObservedServer, ObservedState, Pool, RuntimeCommand, ServerState};
+use super::plan::{ObservedServer, ObservedState, PORT_MAP, Pool, RuntimeCommand, ServerState};
 use crate::haproxy::socket::{AdminSession, SocketError};
 
 /// The bit of `srv_admin_state` for maintenance by command.
@@ -36,11 +36,11 @@ pub(super) enum CommandOutcome {
     /// The server still has connections and will be deleted later.
     Busy,
     /// HAProxy rejected the command with this message.
-    Refused(String),
+    Rejected(String),
 }
 
 /// Queries the identity of the HAProxy process.
-pub(in crate::haproxy) async fn identity(
+pub(in crate::haproxy) async fn read_identity(
     session: &mut AdminSession,
 ) -> Result<WorkerIdentity, SocketError> {
     let response = session.send("show info").await?;
@@ -51,8 +51,9 @@ pub(in crate::haproxy) async fn identity(
         })
     };
     let pid = field("Pid").and_then(|pid| pid.parse().ok());
-    let pid =
-        pid.ok_or_else(|| unknown("show info", response.lines().next().unwrap_or_default()))?;
+    let pid = pid.ok_or_else(|| {
+        unexpected_response("show info", response.lines().next().unwrap_or_default())
+    })?;
     let description = field("description").or_else(|| field("Description"));
     let uptime = field("Uptime_sec").and_then(|seconds| seconds.parse().ok());
     let numbers = field("Version").unwrap_or_default().split(['.', '-']);
@@ -117,20 +118,20 @@ async fn read_map(
     session: &mut AdminSession,
     observed: &mut ObservedState,
 ) -> Result<(), SocketError> {
-    let response = session.send(&format!("show map {MAP}")).await?;
+    let response = session.send(&format!("show map {PORT_MAP}")).await?;
     parse_map(&response, observed)
 }
 
 fn parse_map(response: &str, observed: &mut ObservedState) -> Result<(), SocketError> {
     observed.ports.clear();
-    observed.strays.clear();
+    observed.invalid_entries.clear();
     for line in response.lines().filter(|line| !line.trim().is_empty()) {
         let (reference, entry) = line.split_once(' ').unwrap_or((line, ""));
         let is_reference = reference.strip_prefix("0x").is_some_and(|digits| {
             !digits.is_empty() && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
         });
         if !is_reference {
-            return Err(unknown("show map", line));
+            return Err(unexpected_response("show map", line));
         }
         let (key, value) = entry.split_once(' ').unwrap_or((entry, ""));
         match key.parse::<u16>() {
@@ -138,7 +139,7 @@ fn parse_map(response: &str, observed: &mut ObservedState) -> Result<(), SocketE
                 let values = observed.ports.entry(port).or_default();
                 values.insert(value.to_owned());
             }
-            _ => observed.strays.push(reference.to_owned()),
+            _ => observed.invalid_entries.push(reference.to_owned()),
         }
     }
     Ok(())
@@ -149,13 +150,13 @@ fn parse_servers(response: &str, observed: &mut ObservedState) -> Result<(), Soc
     let mut lines = response.lines();
     let version = lines.next().unwrap_or_default();
     if version != "1" {
-        return Err(unknown(command, version));
+        return Err(unexpected_response(command, version));
     }
     let header = lines.next().unwrap_or_default();
     let names: Vec<_> = header.trim_start_matches('#').split_whitespace().collect();
     let column = |name: &str| {
         let index = names.iter().position(|column| *column == name);
-        index.ok_or_else(|| unknown(command, header))
+        index.ok_or_else(|| unexpected_response(command, header))
     };
     let columns = [
         column("be_name")?,
@@ -176,7 +177,7 @@ fn parse_servers(response: &str, observed: &mut ObservedState) -> Result<(), Soc
             Some(weight),
         ] = columns.map(|column| fields.get(column).copied())
         else {
-            return Err(unknown(command, line));
+            return Err(unexpected_response(command, line));
         };
         let Some(servers) = backend
             .parse()
@@ -186,7 +187,7 @@ fn parse_servers(response: &str, observed: &mut ObservedState) -> Result<(), Soc
             continue;
         };
         let (Ok(admin), Ok(weight)) = (admin.parse::<u8>(), weight.parse()) else {
-            return Err(unknown(command, line));
+            return Err(unexpected_response(command, line));
         };
         let ip = ip.parse().ok();
         let address = ip
@@ -211,14 +212,14 @@ fn parse_servers(response: &str, observed: &mut ObservedState) -> Result<(), Soc
 
 /// Interprets HAProxy's response to a command. An empty response means success, except for commands
 /// with a success message.
-pub(super) fn outcome(command: &RuntimeCommand, response: &str) -> CommandOutcome {
+pub(super) fn parse_outcome(command: &RuntimeCommand, response: &str) -> CommandOutcome {
     let is_done = match command {
         RuntimeCommand::AddServer(..) => response == "New server registered.",
         // Another program may have deleted the server already.
         RuntimeCommand::DeleteServer(..) => {
             ["Server deleted.", "No such server."].contains(&response)
         }
-        RuntimeCommand::DeletePort(_) | RuntimeCommand::DeleteStray(_) => {
+        RuntimeCommand::DeletePort(_) | RuntimeCommand::DeleteInvalidEntry(_) => {
             ["", "Key not found."].contains(&response)
         }
         RuntimeCommand::Enable(..)
@@ -232,12 +233,12 @@ pub(super) fn outcome(command: &RuntimeCommand, response: &str) -> CommandOutcom
         RuntimeCommand::DeleteServer(..) if response.contains("still has connections") => {
             CommandOutcome::Busy
         }
-        _ => CommandOutcome::Refused(excerpt(response)),
+        _ => CommandOutcome::Rejected(excerpt(response)),
     }
 }
 
-fn unknown(command: &str, response: &str) -> SocketError {
-    SocketError::Unknown(command.to_owned(), excerpt(response))
+fn unexpected_response(command: &str, response: &str) -> SocketError {
+    SocketError::UnexpectedResponse(command.to_owned(), excerpt(response))
 }
 
 /// Beginning of a response, enough to identify it: HAProxy lists all its commands after an unknown one.
@@ -315,21 +316,21 @@ mod tests {
         parse_map(response, &mut observed).unwrap();
         assert_eq!(observed.ports.len(), 1);
         assert_eq!(Vec::from_iter(&observed.ports[&20001]), ["h1", "t9"]);
-        assert_eq!(observed.strays, ["0x1", "0x2", "0x3"]);
+        assert_eq!(observed.invalid_entries, ["0x1", "0x2", "0x3"]);
     }
 
     #[test]
     fn responses_to_commands_are_classified() {
-        use CommandOutcome::{Busy, Done, Refused};
+        use CommandOutcome::{Busy, Done, Rejected};
         let pool: Pool = "t0".parse().unwrap();
         let add = RuntimeCommand::AddServer(pool, "a".into(), ([10, 0, 0, 1], 80).into(), 100);
         let delete = RuntimeCommand::DeleteServer(pool, "a".into());
         let busy = "Server still has connections attached to it, cannot remove it.";
-        assert_eq!(outcome(&add, "New server registered."), Done);
-        assert_eq!(outcome(&delete, "Server deleted."), Done);
-        assert_eq!(outcome(&delete, busy), Busy);
+        assert_eq!(parse_outcome(&add, "New server registered."), Done);
+        assert_eq!(parse_outcome(&delete, "Server deleted."), Done);
+        assert_eq!(parse_outcome(&delete, busy), Busy);
         assert_eq!(
-            outcome(&RuntimeCommand::DeletePort(1), "Key not found."),
+            parse_outcome(&RuntimeCommand::DeletePort(1), "Key not found."),
             Done
         );
         for (command, response) in [
@@ -342,7 +343,10 @@ mod tests {
             ),
         ] {
             let first_line = response.lines().next().unwrap_or_default();
-            assert_eq!(outcome(command, response), Refused(first_line.into()));
+            assert_eq!(
+                parse_outcome(command, response),
+                Rejected(first_line.into())
+            );
         }
     }
 }

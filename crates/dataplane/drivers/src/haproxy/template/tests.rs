@@ -16,17 +16,17 @@ fn now() -> Timestamp {
 
 fn catalog(services: impl IntoIterator<Item = Service>) -> TemplateCatalog {
     let snapshot = snapshot(services);
-    TemplateCatalog::of(&snapshot, &Routes::of(&snapshot))
+    TemplateCatalog::new(&snapshot, &Routes::from_snapshot(&snapshot))
 }
 
 /// A catalog after a change of the route of port 80.
 fn catalog_with(services: [Service; 2], change: impl FnOnce(&mut Route)) -> TemplateCatalog {
     let snapshot = snapshot(services);
-    let mut routes = Routes::of(&snapshot);
+    let mut routes = Routes::from_snapshot(&snapshot);
     let mut route = (*routes.by_port[&80]).clone();
     change(&mut route);
     routes.by_port.insert(80, route.into());
-    TemplateCatalog::of(&snapshot, &routes)
+    TemplateCatalog::new(&snapshot, &routes)
 }
 
 fn near_and_far() -> [Service; 2] {
@@ -196,7 +196,7 @@ fn text_from_the_network_stays_one_word() {
         port: 1,
         service_port: 2,
         ip: "1.2.3.4 check".into(),
-        access: catalog::Access::Public,
+        access: catalog::PortAccess::Public,
         claim_state: catalog::ClaimState::Holding,
     });
     let catalog = catalog([hostile]);

@@ -52,10 +52,13 @@ fn endpoints_linger_while_alive_or_draining() {
 #[test]
 fn recovered_endpoint_keeps_its_connections() {
     let mut removed = after_removal(&[1, 2], &snapshot(&[(3, Status::Alive)]));
-    assert_eq!(removed.next_closing(), [1, 2].map(endpoint).into());
+    assert_eq!(
+        removed.take_endpoints_to_close(),
+        [1, 2].map(endpoint).into()
+    );
     removed.remove(&endpoint(1));
-    assert_eq!(removed.next_closing(), [endpoint(2)].into());
-    assert_eq!(removed.next_closing(), BTreeSet::new());
+    assert_eq!(removed.take_endpoints_to_close(), [endpoint(2)].into());
+    assert_eq!(removed.take_endpoints_to_close(), BTreeSet::new());
     assert_eq!(ports(&removed), (vec![], vec![2]));
 }
 
@@ -89,7 +92,7 @@ fn dead_endpoints_expire_and_are_limited() {
 #[test]
 fn local_endpoint_behind_nat_lingers_while_its_instance_drains() {
     let (mut removed, local) = (RemovedEndpoints::default(), IpAddr::from([10, 9, 0, 5]));
-    removed.follow_host(&LocalHost {
+    removed.record_local_addresses(&LocalHost {
         address: Some(endpoint(1).1.ip()),
         local_ports: [((Protocol::Tcp, 1), local)].into(),
         ..LocalHost::default()
@@ -97,7 +100,7 @@ fn local_endpoint_behind_nat_lingers_while_its_instance_drains() {
     let current = snapshot(&[(1, Status::Draining)]);
     let endpoints = [1, 2].map(|port| (endpoint(port).0, (local, port).into()));
     removed.adopt(endpoints.into(), &current, Instant::now());
-    removed.follow_host(&LocalHost::default());
+    removed.record_local_addresses(&LocalHost::default());
     removed.recheck(&current, &BTreeSet::new(), Instant::now());
     assert_eq!(ports(&removed), (vec![1], vec![2]));
 }

@@ -17,7 +17,7 @@ const TOKEN_DIGITS: usize = 16;
 pub(in crate::builtin) enum Affinity {
     /// The instance with this token.
     Instance(u64),
-    /// The instance with the highest [`Score`] for this hash.
+    /// The instance with the highest [`RendezvousScore`] for this hash.
     Key(u64),
 }
 
@@ -61,13 +61,13 @@ impl Stickiness {
         Self { kind, cookie }
     }
 
-    pub(in crate::builtin) fn of_connection(&self, client: IpAddr) -> Option<Affinity> {
+    pub(in crate::builtin) fn connection_affinity(&self, client: IpAddr) -> Option<Affinity> {
         (self.kind == Sticky::Client).then(|| Affinity::Key(xxh3_64(client.to_string().as_bytes())))
     }
 
     /// Returns the affinity of a request; `None` if it lacks the cookie or header, so that any
     /// instance may serve it.
-    pub(in crate::builtin) fn of_request(
+    pub(in crate::builtin) fn request_affinity(
         &self,
         fields: &(impl RequestFields + ?Sized),
     ) -> Option<Affinity> {
@@ -157,12 +157,12 @@ fn without_port(address: &[u8]) -> &[u8] {
 
 /// Weighted rendezvous-hashing score of an instance for a key. The highest score wins.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::builtin) struct Score {
+pub(in crate::builtin) struct RendezvousScore {
     hash: u64,
     weight: u8,
 }
 
-impl Score {
+impl RendezvousScore {
     pub(in crate::builtin) fn new(key: u64, token: u64, weight: u8) -> Self {
         // The finaliser of SplitMix64.
         let mut hash = key ^ token;

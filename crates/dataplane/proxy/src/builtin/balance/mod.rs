@@ -32,7 +32,7 @@ use std::{
 
 use routes::Destination;
 
-use self::affinity::{Affinity, Score};
+use self::affinity::{Affinity, RendezvousScore};
 use super::{limits::Limits, upstream::Upstream};
 use crate::lock;
 
@@ -51,14 +51,14 @@ const STRIDE: u64 = 1 << 20;
 /// Endpoints of one route, with their state.
 #[derive(Debug, Default)]
 pub(super) struct EndpointPool {
-    inner: Mutex<Inner>,
+    inner: Mutex<PoolState>,
 }
 
 #[derive(Debug, Default)]
-struct Inner {
-    entries: Vec<Entry>,
+struct PoolState {
+    entries: Vec<PoolEntry>,
     /// Endpoints that are selected only for their own sessions: draining and silent ones.
-    sticky_only: Vec<Entry>,
+    sticky_only: Vec<PoolEntry>,
     /// Start of the search: the index after the last selected endpoint.
     next: usize,
     /// Progress of the last selected endpoint. New and returning endpoints start from it.
@@ -66,7 +66,7 @@ struct Inner {
 }
 
 #[derive(Debug)]
-struct Entry {
+struct PoolEntry {
     endpoint: Arc<Upstream>,
     /// A copy of [`Upstream::token`], so that a search reads no other memory.
     token: u64,
@@ -87,7 +87,7 @@ struct Ejection {
 
 /// The instance at an endpoint. Its token is 0 unless the route has a [`routes::Balancing`].
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Identity {
+pub(super) struct InstanceIdentity {
     pub(super) token: u64,
     /// See [`Upstream::close_key`].
     pub(super) close_key: Option<u64>,
@@ -116,14 +116,14 @@ pub(super) struct SelectedEndpoint {
 impl EndpointPool {
     /// Replaces the endpoints and keeps the state of those that stay. Endpoints with the weight 0 are the reserve.
     pub(super) fn replace(&self, weights: &BTreeMap<Destination, u8>) {
-        self.replace_identified(weights, &|_| Identity::default());
+        self.replace_with_identities(weights, &|_| InstanceIdentity::default());
     }
 
     /// Like `replace`, but `identity` also tells which instance is behind each endpoint.
-    pub(super) fn replace_identified(
+    pub(super) fn replace_with_identities(
         &self,
         weights: &BTreeMap<Destination, u8>,
-        identity: &dyn Fn(Destination) -> Identity,
+        identity: &dyn Fn(Destination) -> InstanceIdentity,
     ) {
         let mut inner = lock(&self.inner);
         let progress = inner.progress;
@@ -136,7 +136,7 @@ impl EndpointPool {
                 .position(|entry| entry.endpoint.destination == destination);
             let mut entry = match existing {
                 Some(at) => old.swap_remove(at),
-                None => Entry::new(destination, progress),
+                None => PoolEntry::new(destination, progress),
             };
             let is_reserve = weight == 0;
             let weight = weight.max(1);
@@ -148,7 +148,9 @@ impl EndpointPool {
             }
             let identity = identity(destination);
             entry.token = identity.token;
-            entry.endpoint.identify(identity.token, identity.close_key);
+            entry
+                .endpoint
+                .set_identity(identity.token, identity.close_key);
             match identity.is_sticky_only {
                 true => inner.sticky_only.push(entry),
                 false => inner.entries.push(entry),
@@ -169,7 +171,7 @@ impl EndpointPool {
         let affinity = affinity?;
         let inner = lock(&self.inner);
         let is_untried =
-            |entry: &&Entry| tried.is_empty() || !tried.contains(&entry.endpoint.destination);
+            |entry: &&PoolEntry| tried.is_empty() || !tried.contains(&entry.endpoint.destination);
         let entry = match affinity {
             Affinity::Instance(token) => {
                 let mut all = inner.entries.iter().chain(&inner.sticky_only);
@@ -182,8 +184,8 @@ impl EndpointPool {
                     .chain(&inner.sticky_only)
                     .filter(|entry| !entry.is_reserve)
                     .filter(is_untried);
-                let scored =
-                    candidates.map(|entry| (entry, Score::new(key, entry.token, entry.weight)));
+                let scored = candidates
+                    .map(|entry| (entry, RendezvousScore::new(key, entry.token, entry.weight)));
                 scored
                     .reduce(|best, next| if next.1.exceeds(best.1) { next } else { best })?
                     .0
@@ -234,7 +236,7 @@ impl EndpointPool {
                 // Share of all connections, including the new one. Rounded up, so that at least one endpoint is below
                 // its share.
                 let share = (connections * u64::from(entry.weight)).div_ceil(weights.max(1));
-                let contact = entry.contact(is_retry);
+                let contact = entry.retry_rank(is_retry);
                 (
                     entry.precedence(now),
                     contact,
@@ -263,7 +265,7 @@ impl EndpointPool {
                 continue;
             }
             untried += 1;
-            let contact = entry.contact(is_retry);
+            let contact = entry.retry_rank(is_retry);
             let key = (entry.precedence(now), contact, entry.progress);
             // On a tie the first one wins, so that equal endpoints take turns.
             if first.is_none_or(|(_, best)| key < best) {
@@ -340,7 +342,7 @@ impl EndpointPool {
     }
 
     /// Returns the reserve endpoints if a regular endpoint is available, and none otherwise.
-    pub(super) fn outranked(&self, now: Instant) -> Vec<Destination> {
+    pub(super) fn unneeded_reserve(&self, now: Instant) -> Vec<Destination> {
         let inner = lock(&self.inner);
         let mut entries = inner.entries.iter();
         if !entries.any(|entry| !entry.is_reserve && entry.ejected_until(now).is_none()) {
@@ -384,7 +386,7 @@ impl EndpointPool {
     }
 }
 
-impl Inner {
+impl PoolState {
     /// Selects the entry at `at`.
     fn select(&mut self, at: usize, last: bool, now: Instant) -> SelectedEndpoint {
         self.next = at + 1;
@@ -416,14 +418,14 @@ impl Inner {
     }
 
     /// Entry of a selected endpoint, unless it was removed (and perhaps added again) since.
-    fn entry(&mut self, selected: &SelectedEndpoint) -> Option<&mut Entry> {
+    fn entry(&mut self, selected: &SelectedEndpoint) -> Option<&mut PoolEntry> {
         self.entries
             .iter_mut()
             .find(|entry| Arc::ptr_eq(&entry.endpoint, &selected.endpoint))
     }
 }
 
-impl Entry {
+impl PoolEntry {
     fn new(destination: Destination, progress: u64) -> Self {
         Self {
             endpoint: Arc::new(Upstream::new(destination)),
@@ -462,7 +464,7 @@ impl Entry {
     }
 
     /// Sort key for a retry: the most recently heard endpoint first. `None` for a first attempt.
-    fn contact(&self, is_retry: bool) -> Option<Reverse<Instant>> {
+    fn retry_rank(&self, is_retry: bool) -> Option<Reverse<Instant>> {
         is_retry.then(|| Reverse(self.endpoint.last_contact()))
     }
 
@@ -475,7 +477,7 @@ impl Entry {
 
 impl SelectedEndpoint {
     /// Selects an endpoint again, for a client that is bound to it. Returns `None` if it has left the route.
-    pub(super) fn again(endpoint: Arc<Upstream>) -> Option<Self> {
+    pub(super) fn reselect(endpoint: Arc<Upstream>) -> Option<Self> {
         // Incremented even for a retired endpoint, since dropping `selected` decrements the count.
         endpoint.open.fetch_add(1, Relaxed);
         let selected = Self {

@@ -9,18 +9,18 @@ mod tests;
 
 use tokio::runtime::{Builder, Runtime};
 
-use super::fuzz_support::input::Input;
+use super::fuzz_support::input::FuzzInput;
 
 /// Relays the requests of a client or the response of an endpoint. The properties are in `http::h1::fuzz`.
 pub fn http1(bytes: &[u8]) {
-    if let Some(input) = Input::parse(bytes) {
+    if let Some(input) = FuzzInput::parse(bytes) {
         block_on(super::http::h1::fuzz::run(&input));
     }
 }
 
 /// Reads the frames of another proxy. The properties are in `tunnel::fuzz`.
 pub fn tunnel(bytes: &[u8]) {
-    if let Some(input) = Input::parse(bytes) {
+    if let Some(input) = FuzzInput::parse(bytes) {
         block_on(super::tunnel::fuzz::run(&input));
     }
 }

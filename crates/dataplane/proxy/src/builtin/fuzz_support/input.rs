@@ -5,7 +5,7 @@ const PIECES_MAX: usize = 512;
 
 /// One fuzz case: 12 bytes of parameters, followed by the bytes that the peer sends.
 #[derive(Debug)]
-pub(in crate::builtin) struct Input {
+pub(in crate::builtin) struct FuzzInput {
     /// Choices that each target interprets itself.
     pub(in crate::builtin) choices: [u8; 4],
     /// Length of each piece minus one; used cyclically.
@@ -14,7 +14,7 @@ pub(in crate::builtin) struct Input {
     pub(in crate::builtin) text: Vec<u8>,
 }
 
-impl Input {
+impl FuzzInput {
     /// Returns `None` if the parameters are incomplete.
     pub(in crate::builtin) fn parse(bytes: &[u8]) -> Option<Self> {
         let (&choices, rest) = bytes.split_first_chunk()?;
@@ -23,7 +23,7 @@ impl Input {
         Some(Self {
             choices,
             lengths,
-            text: stretched(text, stretch),
+            text: repeat_section(text, stretch),
         })
     }
 
@@ -43,7 +43,7 @@ impl Input {
 
 /// Repeats a part of `text`, so that a short input reaches the size limits of buffers, heads and
 /// frames. Only few inputs enable this, since long texts are slow.
-fn stretched(text: &[u8], [switch, at, length, times]: [u8; 4]) -> Vec<u8> {
+fn repeat_section(text: &[u8], [switch, at, length, times]: [u8; 4]) -> Vec<u8> {
     if switch != b'*' {
         return text.to_vec();
     }

@@ -24,13 +24,13 @@ pub(in crate::builtin) fn connection() -> (TcpStream, UnixStream) {
 
 /// Sends the scripted pieces, and shuts down its write half after the last one.
 #[derive(Debug)]
-pub(in crate::builtin) struct Wire<'a> {
+pub(in crate::builtin) struct ScriptedPeer<'a> {
     socket: &'a UnixStream,
     pieces: VecDeque<&'a [u8]>,
     pub(in crate::builtin) sent_bytes: usize,
 }
 
-impl<'a> Wire<'a> {
+impl<'a> ScriptedPeer<'a> {
     pub(in crate::builtin) fn new(socket: &'a UnixStream, mut pieces: Vec<&'a [u8]>) -> Self {
         pieces.retain(|piece| !piece.is_empty());
         Self {

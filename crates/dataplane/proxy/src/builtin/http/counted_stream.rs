@@ -23,7 +23,7 @@ use crate::{
 const GATHERED_BYTES_MAX: usize = 2048;
 
 /// Number of bytes that identify the protocol of an endpoint: the header of an HTTP/2 frame (RFC 9113, 4.1).
-pub(super) const BEGINNING_BYTES: usize = 9;
+pub(super) const SNIFF_BYTES: usize = 9;
 
 /// Owner of the byte counters.
 #[derive(Debug)]
@@ -40,9 +40,9 @@ pub(super) struct CountedStream {
     pub(super) stream: Link,
     pub(super) byte_counter: ByteCounter,
     /// Bytes that were read from the stream earlier.
-    pub(super) early: Bytes,
-    /// Receives the first [`BEGINNING_BYTES`] of the data that is read.
-    pub(super) beginning: Option<Arc<Mutex<Vec<u8>>>>,
+    pub(super) prefetched: Bytes,
+    /// Receives the first [`SNIFF_BYTES`] of the data that is read.
+    pub(super) sniffed: Option<Arc<Mutex<Vec<u8>>>>,
 }
 
 impl ByteCounter {
@@ -62,7 +62,7 @@ impl ByteCounter {
 }
 
 impl CountedStream {
-    fn wrote(&self, polled: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    fn count_written(&self, polled: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         let count = ready!(polled)?;
         self.byte_counter.written().fetch_add(count as u64, Relaxed);
         Poll::Ready(Ok(count))
@@ -75,9 +75,9 @@ impl AsyncRead for CountedStream {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if !self.early.is_empty() {
-            let count = self.early.len().min(buffer.remaining());
-            buffer.put_slice(&self.early.split_to(count));
+        if !self.prefetched.is_empty() {
+            let count = self.prefetched.len().min(buffer.remaining());
+            buffer.put_slice(&self.prefetched.split_to(count));
             return Poll::Ready(Ok(()));
         }
         let before = buffer.filled().len();
@@ -92,13 +92,13 @@ impl AsyncRead for CountedStream {
         let received = &buffer.filled()[before..];
         let count = received.len() as u64;
         self.byte_counter.read().fetch_add(count, Relaxed);
-        if let Some(beginning) = self.beginning.take() {
+        if let Some(beginning) = self.sniffed.take() {
             let mut bytes = lock(&beginning);
-            let missing = BEGINNING_BYTES - bytes.len();
+            let missing = SNIFF_BYTES - bytes.len();
             bytes.extend(received.iter().take(missing));
-            let is_complete = bytes.len() == BEGINNING_BYTES;
+            let is_complete = bytes.len() == SNIFF_BYTES;
             drop(bytes);
-            self.beginning = Some(beginning).filter(|_| !is_complete);
+            self.sniffed = Some(beginning).filter(|_| !is_complete);
         }
         Poll::Ready(Ok(()))
     }
@@ -111,7 +111,7 @@ impl AsyncWrite for CountedStream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let polled = self.stream.socket().poll_write(cx, bytes);
-        self.wrote(polled)
+        self.count_written(polled)
     }
 
     fn poll_write_vectored(
@@ -139,7 +139,7 @@ impl AsyncWrite for CountedStream {
                 link.socket().poll_write(cx, &parts.concat())
             }
         };
-        self.wrote(polled)
+        self.count_written(polled)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -7,7 +7,7 @@ use hyper::{
 };
 
 use super::{
-    h2_header_rewrite::{self, Refusal},
+    h2_header_rewrite::{self, RequestRejection},
     head_error::HeadError,
 };
 
@@ -22,7 +22,7 @@ pub(super) enum ProxyError {
     /// The head of the request did not arrive in time.
     HeadTimeout,
     /// The request must not be forwarded.
-    Refused(Refusal),
+    Refused(RequestRejection),
     /// The request body broke off, or does not match its framing.
     ClientBroken,
     /// The client has disconnected, so there is no receiver for a response.
@@ -54,8 +54,10 @@ impl ProxyError {
         match self {
             Self::Malformed(error) => error.status(),
             Self::HeadTimeout => StatusCode::REQUEST_TIMEOUT,
-            Self::Refused(Refusal::Connect | Refusal::Trace) => StatusCode::METHOD_NOT_ALLOWED,
-            Self::Refused(Refusal::LastHop) => StatusCode::OK,
+            Self::Refused(RequestRejection::Connect | RequestRejection::Trace) => {
+                StatusCode::METHOD_NOT_ALLOWED
+            }
+            Self::Refused(RequestRejection::LastHop) => StatusCode::OK,
             Self::Refused(_) | Self::ClientBroken | Self::ClientGone => StatusCode::BAD_REQUEST,
             Self::NoEndpoint | Self::Unreachable { .. } => StatusCode::SERVICE_UNAVAILABLE,
             Self::ConnectionTerminated
@@ -67,12 +69,12 @@ impl ProxyError {
     }
 
     /// Returns the value of Proxy-Status, with the error type from RFC 9209.
-    fn kind(&self) -> &'static str {
+    fn proxy_status(&self) -> &'static str {
         match self {
-            Self::Refused(Refusal::Connect | Refusal::Trace) => {
+            Self::Refused(RequestRejection::Connect | RequestRejection::Trace) => {
                 "sidecar; error=http_request_denied"
             }
-            Self::Refused(Refusal::LastHop) => "sidecar",
+            Self::Refused(RequestRejection::LastHop) => "sidecar",
             Self::Malformed(_)
             | Self::HeadTimeout
             | Self::Refused(_)
@@ -89,7 +91,7 @@ impl ProxyError {
         }
     }
 
-    fn words(&self, service: &str) -> String {
+    fn describe(&self, service: &str) -> String {
         match self {
             Self::Malformed(error) => error.to_string(),
             Self::HeadTimeout => "the head of the request did not come in time".to_owned(),
@@ -116,8 +118,8 @@ impl ProxyError {
     }
 
     /// Body of the response.
-    pub(super) fn text(&self, service: &str) -> String {
-        format!("sidecar: {}\n", self.words(service))
+    pub(super) fn body_text(&self, service: &str) -> String {
+        format!("sidecar: {}\n", self.describe(service))
     }
 
     /// Header fields of the response, except those for framing and connection.
@@ -125,7 +127,7 @@ impl ProxyError {
         let may_be_otherwise = matches!(self, Self::NoEndpoint | Self::Unreachable { .. });
         let fields = [
             ("content-type", "text/plain; charset=utf-8"),
-            ("proxy-status", self.kind()),
+            ("proxy-status", self.proxy_status()),
         ];
         let retry_after = may_be_otherwise.then_some(("retry-after", RETRY_AFTER));
         fields.into_iter().chain(retry_after)
@@ -168,8 +170,12 @@ mod tests {
             (MalformedResponse("".into()), 502, "http_protocol_error"),
             (ResponseTimeout, 504, "http_response_timeout"),
             (ResponseTooLarge, 502, "http_response_header_section_size"),
-            (Refused(Refusal::NoHost), 400, "http_request_error"),
-            (Refused(Refusal::Connect), 405, "http_request_denied"),
+            (Refused(RequestRejection::NoHost), 400, "http_request_error"),
+            (
+                Refused(RequestRejection::Connect),
+                405,
+                "http_request_denied",
+            ),
         ] {
             let response = error.response();
             assert_eq!(response.status(), status, "{error:?}");

@@ -19,9 +19,9 @@ use super::{
     boxed_cold,
     deadline_timer::Timer,
     error_responses::ProxyError,
-    head_error::Parsed,
+    head_error::ParseResult,
     retry::{Attempt, AttemptError, Attempts},
-    upload::{Progress, Upload},
+    upload::{Upload, UploadProgress},
 };
 use crate::builtin::{
     access_log::AccessRecord, metrics::call::Call, socket_options::HOST_WATCH_DELAY,
@@ -30,7 +30,7 @@ use crate::builtin::{
 
 /// Maximum number of connections to one endpoint that a request tries, if they turn out to be
 /// stale, before it goes to another endpoint.
-const LINKS_TRIED_MAX: usize = 4;
+const STALE_CONNECTIONS_MAX: usize = 4;
 
 /// The client's side of an exchange: the receiver of the response.
 pub(super) trait ClientSide: Send {
@@ -56,9 +56,9 @@ pub(super) trait ClientSide: Send {
     fn read_head(
         &mut self,
         bytes: &[u8],
-        progress: &Progress,
+        progress: &UploadProgress,
         out: &mut Vec<u8>,
-    ) -> Parsed<Option<Self::Head>>;
+    ) -> ParseResult<Option<Self::Head>>;
 
     /// Responds with an error of the proxy. Returns the length of the body, or `None` if the client is gone.
     fn send_error(
@@ -100,7 +100,7 @@ pub(super) struct Exchange<'a> {
     pub(super) caller: Caller,
     pub(super) call: Call<'a>,
     /// Error to respond with instead of forwarding the request.
-    pub(super) refusal: Option<ProxyError>,
+    pub(super) rejection: Option<ProxyError>,
     /// Time limit for the endpoint's response. Zero means no limit.
     pub(super) response_timeout: Duration,
     pub(super) timer: Timer<&'a mut Sleep>,
@@ -112,7 +112,7 @@ impl Exchange<'_> {
     pub(super) async fn run<C: ClientSide>(&mut self, client: &mut C, request: &mut C::Request) {
         self.attempts.port.counts.requests.fetch_add(1, Relaxed);
         let error = loop {
-            if let Some(refusal) = self.refusal.take() {
+            if let Some(refusal) = self.rejection.take() {
                 break refusal;
             }
             let attempt = match self.attempts.next() {
@@ -124,13 +124,13 @@ impl Exchange<'_> {
                 // Without a response the client gets a reset, as a new connection does.
                 return self.call.finish();
             }
-            let instance = attempt.shared.meters.of_instance(attempt.upstream());
+            let instance = attempt.shared.meters.instance_meter(attempt.upstream());
             self.call.send_to(instance);
             let mut links_tried = 1;
             let failure = loop {
                 let outcome = tokio::select! {
                     biased;
-                    () = attempt.shared.close_signals.of_request(attempt.upstream()) => None,
+                    () = attempt.shared.close_signals.for_request(attempt.upstream()) => None,
                     outcome = client.attempt(request, self, &attempt) => Some(outcome),
                 };
                 // A part of the response may have been sent, so the client gets a reset.
@@ -140,14 +140,16 @@ impl Exchange<'_> {
                 match outcome {
                     Ok(()) => return,
                     // Only this connection was stale, so retry on the same endpoint.
-                    Err(AttemptError::Stale) if links_tried < LINKS_TRIED_MAX => links_tried += 1,
+                    Err(AttemptError::Stale) if links_tried < STALE_CONNECTIONS_MAX => {
+                        links_tried += 1;
+                    }
                     Err(failure) => break failure,
                 }
             };
             if boxed_cold(self.attempts.wait_for_host(&attempt, &failure)).await {
                 continue;
             }
-            if let Err(error) = self.attempts.failed(attempt.upstream(), failure) {
+            if let Err(error) = self.attempts.record_failure(attempt.upstream(), failure) {
                 break error;
             }
         };
@@ -156,14 +158,16 @@ impl Exchange<'_> {
             ProxyError::ClientGone => return self.call.fail(),
             // The reset stands for a gRPC status that does not count as an error of the instance.
             ProxyError::StreamReset(_) => return self.call.end_wait(Instant::now()),
-            _ => self.call.answer(error.status().as_u16(), Instant::now()),
+            _ => self
+                .call
+                .record_response(error.status().as_u16(), Instant::now()),
         }
         let port = self.attempts.port;
         port.counts.count_generated_response(error.status());
         if let Some(record) = &mut self.record {
             record.record_response(error.status().as_u16(), None, self.attempts.count);
         }
-        let message = error.text(&port.service());
+        let message = error.body_text(&port.service());
         if let Some(bytes) = boxed_cold(client.send_error(request, error, message)).await {
             self.record_body(bytes as u64, true);
         }
@@ -187,7 +191,7 @@ impl Exchange<'_> {
         poll_fn(move |cx| {
             let mut is_client_ready = client.poll_ready(cx)?.is_ready();
             if endpoint.poll_sent(cx)?.is_ready() {
-                let head = upload.poll_beside(cx, |cx| {
+                let head = upload.poll_alongside(cx, |cx| {
                     while is_client_ready {
                         if let Some(head) = ready!(endpoint.poll_head(cx, client))? {
                             return Poll::Ready(Ok(head));
@@ -244,7 +248,7 @@ impl Exchange<'_> {
         let now = Instant::now();
         let after = now.saturating_duration_since(attempt.begun);
         attempt.upstream().record_response(status, after, now);
-        self.call.answer(status, now);
+        self.call.record_response(status, now);
         if let Some(record) = &mut self.record {
             record.record_response(
                 status,
@@ -262,7 +266,7 @@ impl Exchange<'_> {
         }
         if let Some(record) = &mut self.record {
             record.bytes = bytes;
-            record.is_whole = is_whole;
+            record.is_complete = is_whole;
         }
     }
 }

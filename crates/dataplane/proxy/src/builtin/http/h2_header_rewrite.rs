@@ -17,7 +17,9 @@ use hyper::{
 
 use super::{
     date,
-    header_fields::{Field, VIA_1_0, VIA_1_1, VIA_2, counts_hops, list_contains, number, words},
+    header_fields::{
+        Field, VIA_1_0, VIA_1_1, VIA_2, counts_hops, list_contains, list_items, parse_digits,
+    },
 };
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -26,7 +28,7 @@ const TRAILERS: HeaderValue = HeaderValue::from_static("trailers");
 
 /// Reason why a request is not forwarded at all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Refusal {
+pub(super) enum RequestRejection {
     /// HTTP/1.1 requires a Host field.
     #[error("the request has no Host")]
     NoHost,
@@ -47,7 +49,7 @@ pub(super) enum Refusal {
     Trace,
 }
 
-impl Refusal {
+impl RequestRejection {
     /// Returns the rejection for a request with this method and a Max-Forwards of 0.
     pub(super) fn last_hop(method: &str) -> Self {
         if method == "TRACE" {
@@ -66,18 +68,18 @@ pub(super) fn prepare_request(
     head: &mut request::Parts,
     client: &HeaderValue,
     server: SocketAddr,
-) -> Result<(), Refusal> {
+) -> Result<(), RequestRejection> {
     if head.method == Method::CONNECT {
-        return Err(Refusal::Connect);
+        return Err(RequestRejection::Connect);
     }
     rewrite_target(head, server)?;
     let fields = &mut head.headers;
     if counts_hops(head.method.as_str())
         && let Some(hops) = fields.get(header::MAX_FORWARDS)
-        && let Some(hops) = number(hops.as_bytes())
+        && let Some(hops) = parse_digits(hops.as_bytes())
     {
         let left = hops.checked_sub(1);
-        let left = left.ok_or_else(|| Refusal::last_hop(head.method.as_str()))?;
+        let left = left.ok_or_else(|| RequestRejection::last_hop(head.method.as_str()))?;
         fields.insert(header::MAX_FORWARDS, left.into());
     }
     join_cookies(fields);
@@ -117,7 +119,7 @@ impl<'a> RequestTarget<'a> {
     ///
     /// # Errors
     /// When the target is not valid for a server behind a proxy.
-    pub(super) fn read(target: &'a str, is_options: bool) -> Result<Self, Refusal> {
+    pub(super) fn parse(target: &'a str, is_options: bool) -> Result<Self, RequestRejection> {
         // A fragment does not concern the server.
         let target = target.split('#').next().unwrap_or_default();
         if target.starts_with('/') || (is_options && target == "*") {
@@ -126,15 +128,17 @@ impl<'a> RequestTarget<'a> {
                 authority: None,
             });
         }
-        let (_, rest) = target.split_once("://").ok_or(Refusal::BadTarget)?;
+        let (_, rest) = target
+            .split_once("://")
+            .ok_or(RequestRejection::BadTarget)?;
         let (authority, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
         if authority.contains('@') || authority.parse::<Authority>().is_err() {
-            return Err(Refusal::BadTarget);
+            return Err(RequestRejection::BadTarget);
         }
         let path = match path {
             "" => "/",
             path if path.starts_with('/') => path,
-            _ => return Err(Refusal::BadTarget),
+            _ => return Err(RequestRejection::BadTarget),
         };
         Ok(Self {
             path,
@@ -146,39 +150,42 @@ impl<'a> RequestTarget<'a> {
     ///
     /// # Errors
     /// When the target is not valid for a server behind a proxy.
-    pub(super) fn of(uri: &'a Uri, is_options: bool) -> Result<Self, Refusal> {
+    pub(super) fn from_uri(uri: &'a Uri, is_options: bool) -> Result<Self, RequestRejection> {
         let authority = uri.authority().map(Authority::as_str);
         if authority.is_some_and(|authority| authority.contains('@')) {
-            return Err(Refusal::BadTarget);
+            return Err(RequestRejection::BadTarget);
         }
         // Only `OPTIONS *` and paths remain; a target such as `host:80` has no path.
         let path = match uri.path_and_query().map(PathAndQuery::as_str) {
             Some(path) if path.starts_with('/') => path,
             Some("*") if is_options => "*",
             None if uri.scheme().is_some() => "/",
-            _ => return Err(Refusal::BadTarget),
+            _ => return Err(RequestRejection::BadTarget),
         };
         Ok(Self { path, authority })
     }
 }
 
 /// Sets the target to the path alone, and Host to the authority that the client requested.
-fn rewrite_target(head: &mut request::Parts, server: SocketAddr) -> Result<(), Refusal> {
+fn rewrite_target(head: &mut request::Parts, server: SocketAddr) -> Result<(), RequestRejection> {
     let mut hosts = head.headers.get_all(header::HOST).iter();
     let (host, more) = (hosts.next(), hosts.next());
     if more.is_some() {
-        return Err(Refusal::ManyHosts);
+        return Err(RequestRejection::ManyHosts);
     }
-    let target = RequestTarget::of(&head.uri, head.method == Method::OPTIONS)?;
+    let target = RequestTarget::from_uri(&head.uri, head.method == Method::OPTIONS)?;
     // An authority in the target overrides the Host field (RFC 9112, 3.2.2).
     if let Some(authority) = target.authority {
-        let host = HeaderValue::from_str(authority).map_err(|_| Refusal::BadTarget)?;
-        let path = target.path.parse().map_err(|_| Refusal::BadTarget)?;
+        let host = HeaderValue::from_str(authority).map_err(|_| RequestRejection::BadTarget)?;
+        let path = target
+            .path
+            .parse()
+            .map_err(|_| RequestRejection::BadTarget)?;
         head.headers.insert(header::HOST, host);
         head.uri = path;
     } else if host.is_none() {
         if head.version == Version::HTTP_11 {
-            return Err(Refusal::NoHost);
+            return Err(RequestRejection::NoHost);
         }
         head.headers.insert(header::HOST, address_value(server));
     }
@@ -199,25 +206,27 @@ fn join_cookies(fields: &mut HeaderMap) {
 /// Removes the fields that apply to one connection only.
 fn remove_hop_by_hop(fields: &mut HeaderMap) {
     // Most messages have none, and a check is cheaper than a removal.
-    if !fields.keys().any(|name| field(name).is_hop_by_hop()) {
+    if !fields.keys().any(|name| field_kind(name).is_hop_by_hop()) {
         return;
     }
     let named: Vec<HeaderName> = fields
         .get_all(header::CONNECTION)
         .iter()
-        .flat_map(|value| words(value.as_bytes()))
+        .flat_map(|value| list_items(value.as_bytes()))
         .filter_map(|word| HeaderName::from_bytes(word).ok())
-        .filter(|name| !field(name).is_kept())
+        .filter(|name| !field_kind(name).is_always_forwarded())
         .collect();
-    let hop_by_hop = fields.keys().filter(|name| field(name).is_hop_by_hop());
+    let hop_by_hop = fields
+        .keys()
+        .filter(|name| field_kind(name).is_hop_by_hop());
     let gone: Vec<HeaderName> = hop_by_hop.cloned().chain(named).collect();
     for name in gone {
         fields.remove(name);
     }
 }
 
-fn field(name: &HeaderName) -> Field {
-    Field::of(name.as_str().as_bytes())
+fn field_kind(name: &HeaderName) -> Field {
+    Field::from_name(name.as_str().as_bytes())
 }
 
 /// Appends an item to a list field, on one line.
@@ -276,7 +285,7 @@ mod tests {
     }
 
     /// Prepares a request, and checks that the HTTP/1.1 relay produces the same result.
-    fn prepared(mut head: request::Parts) -> Result<request::Parts, Refusal> {
+    fn prepared(mut head: request::Parts) -> Result<request::Parts, RequestRejection> {
         let server = "192.168.168.168:10000".parse().unwrap();
         let relayed = crate::builtin::http::h1::tests::relayed(&head);
         let prepared = prepare_request(&mut head, &HeaderValue::from_static(CLIENT), server);
@@ -396,8 +405,8 @@ mod tests {
             ("OPTIONS", "x", Ok("x")),
             ("TRACE", "1", Ok("0")),
             ("GET", "0", Ok("0")),
-            ("OPTIONS", "0", Err(Refusal::LastHop)),
-            ("TRACE", "0", Err(Refusal::Trace)),
+            ("OPTIONS", "0", Err(RequestRejection::LastHop)),
+            ("TRACE", "0", Err(RequestRejection::Trace)),
         ] {
             let fields = [("host", "web"), ("max-forwards", hops)];
             let head = prepared(request(method, "/", &fields));
@@ -410,12 +419,21 @@ mod tests {
     fn requests_that_must_not_be_forwarded_are_refused() {
         let two = [("host", "a"), ("host", "b")];
         for (head, refusal) in [
-            (request("GET", "/", &[]), Refusal::NoHost),
-            (request("GET", "/", &two), Refusal::ManyHosts),
-            (request("CONNECT", "a:1", &[]), Refusal::Connect),
-            (request("GET", "a:1", &[("host", "a")]), Refusal::BadTarget),
-            (request("GET", "*", &[("host", "a")]), Refusal::BadTarget),
-            (request("GET", "http://u@a/", &[]), Refusal::BadTarget),
+            (request("GET", "/", &[]), RequestRejection::NoHost),
+            (request("GET", "/", &two), RequestRejection::ManyHosts),
+            (request("CONNECT", "a:1", &[]), RequestRejection::Connect),
+            (
+                request("GET", "a:1", &[("host", "a")]),
+                RequestRejection::BadTarget,
+            ),
+            (
+                request("GET", "*", &[("host", "a")]),
+                RequestRejection::BadTarget,
+            ),
+            (
+                request("GET", "http://u@a/", &[]),
+                RequestRejection::BadTarget,
+            ),
         ] {
             assert_eq!(prepared(head).unwrap_err(), refusal);
         }

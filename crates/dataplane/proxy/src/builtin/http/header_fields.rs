@@ -35,7 +35,7 @@ pub(super) enum Field {
 
 impl Field {
     /// Looks up a field by its name, in any case.
-    pub(super) fn of(name: &[u8]) -> Self {
+    pub(super) fn from_name(name: &[u8]) -> Self {
         // The length alone excludes most other names.
         let (known, field): (&[u8], _) = match name.len() {
             2 => (b"te", Self::Te),
@@ -82,7 +82,7 @@ impl Field {
 
     /// Returns whether the field is always forwarded, regardless of Connection: without it the message would change
     /// its meaning.
-    pub(super) fn is_kept(self) -> bool {
+    pub(super) fn is_always_forwarded(self) -> bool {
         matches!(
             self,
             Self::Authorization
@@ -99,14 +99,14 @@ impl Field {
 }
 
 /// Items of a comma-separated list, as in Connection.
-pub(super) fn words(list: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub(super) fn list_items(list: &[u8]) -> impl Iterator<Item = &[u8]> {
     let words = list.split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
     words.filter(|item| !item.is_empty())
 }
 
 /// Returns whether a list contains this item.
 pub(super) fn list_contains(list: &[u8], word: &[u8]) -> bool {
-    words(list).any(|item| item.eq_ignore_ascii_case(word))
+    list_items(list).any(|item| item.eq_ignore_ascii_case(word))
 }
 
 /// Returns whether credentials authenticate the connection rather than the request (NTLM,
@@ -125,7 +125,7 @@ pub(super) fn counts_hops(method: &str) -> bool {
 }
 
 /// Parses a number that consists of digits only.
-pub(super) fn number(text: &[u8]) -> Option<u64> {
+pub(super) fn parse_digits(text: &[u8]) -> Option<u64> {
     // The standard parser also accepts a plus sign.
     text.first().filter(|byte| byte.is_ascii_digit())?;
     str::from_utf8(text).ok()?.parse().ok()
@@ -166,11 +166,11 @@ mod tests {
             ("UPGRADE", Field::Upgrade),
             ("via", Field::Via),
         ] {
-            assert_eq!(Field::of(name.as_bytes()), field, "{name}");
+            assert_eq!(Field::from_name(name.as_bytes()), field, "{name}");
             let other = format!("{}_", &name[1..]);
-            assert_eq!(Field::of(other.as_bytes()), Field::Other, "{other}");
+            assert_eq!(Field::from_name(other.as_bytes()), Field::Other, "{other}");
         }
-        assert_eq!(Field::of(b""), Field::Other);
+        assert_eq!(Field::from_name(b""), Field::Other);
     }
 
     #[test]

@@ -33,10 +33,10 @@ use std::{future::pending, net::Shutdown, pin::Pin, sync::Arc, time::Duration};
 use socket2::SockRef;
 use tokio::{io::AsyncReadExt as _, net::TcpStream, time::timeout};
 
-use self::h1::End;
+use self::h1::ConnectionEnd;
 use super::{
     metrics::call_meter::Meter,
-    proxy_state::Shared,
+    proxy_state::ProxyState,
     served_port::ServedPort,
     socket_options::set_socket_options,
     tcp::connection::{self, Caller},
@@ -58,7 +58,7 @@ pub(super) async fn serve(
     caller: Caller,
     port: Arc<ServedPort>,
     meter: &Arc<Meter>,
-    shared: Arc<Shared>,
+    shared: Arc<ProxyState>,
 ) {
     // This future only wakes the task. The code that waits for a request checks the flag.
     let closing = async {
@@ -78,13 +78,13 @@ async fn serve_connection(
     caller: Caller,
     port: &Arc<ServedPort>,
     meter: &Arc<Meter>,
-    shared: &Arc<Shared>,
+    shared: &Arc<ProxyState>,
 ) {
     set_socket_options(&client, None);
     let mut is_new = true;
     loop {
         match h1::serve_connection(&mut client, caller, port, meter, shared, is_new).await {
-            End::Silent => {
+            ConnectionEnd::Silent => {
                 if let Some(returned) =
                     boxed_cold(non_http::serve_silent(client, caller, port, meter, shared)).await
                 {
@@ -93,16 +93,16 @@ async fn serve_connection(
                     continue;
                 }
             }
-            End::Closed => {}
-            End::Linger => boxed_cold(linger(client)).await,
-            End::Reset => connection::reset(client),
-            End::Foreign(early) => {
+            ConnectionEnd::Closed => {}
+            ConnectionEnd::Linger => boxed_cold(linger(client)).await,
+            ConnectionEnd::Reset => connection::reset(client),
+            ConnectionEnd::NonHttp(early) => {
                 boxed_cold(connection::serve_tcp(
                     client, caller, &early, port, meter, shared,
                 ))
                 .await;
             }
-            End::Http2(early) => {
+            ConnectionEnd::Http2(early) => {
                 boxed_cold(h2::serve(client, early, caller, port, meter, shared)).await;
             }
         }

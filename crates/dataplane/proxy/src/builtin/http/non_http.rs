@@ -14,7 +14,7 @@ use crate::builtin::{
     client_wait::ClientWait,
     link::{Link, Socket},
     metrics::{call::Call, call_meter::Meter},
-    proxy_state::Shared,
+    proxy_state::ProxyState,
     served_port::ServedPort,
     tcp::{
         connection::{self, Caller},
@@ -24,12 +24,12 @@ use crate::builtin::{
 
 /// First bytes of an HTTP response. Some HTTP servers send one to a client that stays silent for
 /// long.
-const RESPONSE: [u8; 5] = *b"HTTP/";
+const HTTP_RESPONSE_PREFIX: [u8; 5] = *b"HTTP/";
 
 /// Returns whether a client's first bytes cannot be an HTTP request. The first token of a request,
 /// its method, ends with a space. Other whitespace is left to the parser, since some servers accept
 /// it there.
-pub(super) fn is_foreign(bytes: &[u8]) -> bool {
+pub(super) fn is_non_http(bytes: &[u8]) -> bool {
     let Some(end) = bytes.iter().position(|byte| !byte.is_ascii_graphic()) else {
         return false;
     };
@@ -49,7 +49,7 @@ pub(super) async fn serve_silent(
     caller: Caller,
     port: &ServedPort,
     meter: &Meter,
-    shared: &Shared,
+    shared: &ProxyState,
 ) -> Option<TcpStream> {
     let first = async {
         tokio::select! {
@@ -63,9 +63,9 @@ pub(super) async fn serve_silent(
     let Some((endpoint, selected, beginning)) = greeting else {
         return Some(client);
     };
-    let call = Call::connection(meter, shared.meters.of_instance(selected.upstream()));
+    let call = Call::connection(meter, shared.meters.instance_meter(selected.upstream()));
     if !port.protocol.speaks_first.swap(true, Relaxed) {
-        shared.news.notify_one();
+        shared.status_changed.notify_one();
     }
     byte_counters(&port.counts, selected.upstream())
         .1
@@ -80,15 +80,16 @@ pub(super) async fn serve_silent(
 async fn read_greeting(
     caller: Caller,
     port: &ServedPort,
-    shared: &Shared,
+    shared: &ProxyState,
 ) -> Option<(Link, SelectedEndpoint, Vec<u8>)> {
-    let mut wait = ClientWait::of_connection();
+    let mut wait = ClientWait::for_connection();
     let (endpoint, selected) = connection::connect(caller, &mut wait, port, shared)
         .await
         .ok()?;
-    let mut beginning = [0; RESPONSE.len()];
+    let mut beginning = [0; HTTP_RESPONSE_PREFIX.len()];
     let count = endpoint.socket().read(&mut beginning).await.ok()?;
-    (count > 0 && beginning != RESPONSE).then(|| (endpoint, selected, beginning[..count].to_vec()))
+    (count > 0 && beginning != HTTP_RESPONSE_PREFIX)
+        .then(|| (endpoint, selected, beginning[..count].to_vec()))
 }
 
 #[cfg(test)]
@@ -111,7 +112,7 @@ mod tests {
             (b"\x3a\0\0\0", true),
             (b"*1\r\n$4\r\nPING\r\n", true),
         ] {
-            assert_eq!(is_foreign(bytes), expected, "{:?}", bytes.escape_ascii());
+            assert_eq!(is_non_http(bytes), expected, "{:?}", bytes.escape_ascii());
         }
     }
 }

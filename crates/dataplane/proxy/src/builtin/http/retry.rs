@@ -24,9 +24,9 @@ use crate::{
             SelectedEndpoint,
             affinity::{Affinity, RequestFields, Stickiness},
         },
-        client_wait::{ClientWait, Decision, Failure},
+        client_wait::{ClientWait, RetryDecision, RetryableFailure},
         link::Link,
-        proxy_state::Shared,
+        proxy_state::ProxyState,
         served_port::ServedPort,
         tcp::connection,
         upstream::Upstream,
@@ -57,7 +57,7 @@ pub(super) enum AttemptError {
 
 impl AttemptError {
     /// Classifies an error of [`Attempt::dial`].
-    pub(super) fn of_dial(error: &io::Error) -> Self {
+    pub(super) fn from_dial_error(error: &io::Error) -> Self {
         match is_host_unreachable(error) {
             true => Self::Unanswered,
             false => Self::Unsent,
@@ -75,7 +75,7 @@ impl From<ProxyError> for AttemptError {
 #[derive(Debug)]
 pub(super) struct Attempt<'a> {
     pub(super) port: &'a ServedPort,
-    pub(super) shared: &'a Shared,
+    pub(super) shared: &'a ProxyState,
     pub(super) selected: SelectedEndpoint,
     pub(super) begun: Instant,
     /// Whether the request may be sent again when it is unknown whether it has arrived.
@@ -133,7 +133,7 @@ struct StickyRequest {
 #[derive(Debug)]
 pub(super) struct Attempts<'a> {
     pub(super) port: &'a ServedPort,
-    shared: &'a Shared,
+    shared: &'a ProxyState,
     pub(super) started: Instant,
     /// Whether the request may be sent again when it is unknown whether it has arrived.
     is_repeatable: bool,
@@ -153,13 +153,13 @@ pub(super) struct Attempts<'a> {
     sticky: Option<StickyRequest>,
     /// Endpoint to use for the first attempt, because the client has authenticated a connection to
     /// it.
-    pub(super) bound: Option<Arc<Upstream>>,
+    pub(super) authenticated_upstream: Option<Arc<Upstream>>,
 }
 
 impl<'a> Attempts<'a> {
     pub(super) fn new(
         port: &'a ServedPort,
-        shared: &'a Shared,
+        shared: &'a ProxyState,
         started: Instant,
         is_repeatable: bool,
     ) -> Self {
@@ -174,16 +174,16 @@ impl<'a> Attempts<'a> {
             lost: Vec::new(),
             was_repeated: false,
             is_last_resort: false,
-            wait: ClientWait::of_request(),
+            wait: ClientWait::for_request(),
             sticky: None,
-            bound: None,
+            authenticated_upstream: None,
         }
     }
 
     /// Finds the instance that the client belongs to, if the route is sticky.
     pub(super) fn read_affinity(&mut self, fields: &(impl RequestFields + ?Sized)) {
         self.sticky = self.port.stickiness().map(|stickiness| StickyRequest {
-            affinity: stickiness.of_request(fields),
+            affinity: stickiness.request_affinity(fields),
             cookie_attributes: stickiness.cookie_attributes(fields),
             stickiness,
         });
@@ -214,7 +214,10 @@ impl<'a> Attempts<'a> {
     pub(super) fn next(&mut self) -> Result<Attempt<'a>, ProxyError> {
         let pool = &self.port.pool;
         let but_lost = [self.tried.as_slice(), &self.lost].concat();
-        let bound = self.bound.take().and_then(SelectedEndpoint::again);
+        let bound = self
+            .authenticated_upstream
+            .take()
+            .and_then(SelectedEndpoint::reselect);
         // A lost connection is no reason to leave the instance that has the session.
         let sticky = || pool.pick_sticky(self.sticky.as_ref()?.affinity, &self.tried);
         let mut selected = bound
@@ -253,7 +256,7 @@ impl<'a> Attempts<'a> {
             error,
             ProxyError::NoEndpoint | ProxyError::Unreachable { .. }
         );
-        (is_unsent || self.is_repeatable) && self.wait_after(Failure::NoEndpoint).await
+        (is_unsent || self.is_repeatable) && self.wait_after(RetryableFailure::NoEndpoint).await
     }
 
     /// Sleeps after a failed attempt if the request should wait for the endpoint's host. Returns
@@ -270,19 +273,21 @@ impl<'a> Attempts<'a> {
         };
         may_wait
             && self
-                .wait_after(Failure::SilentHost(&attempt.selected))
+                .wait_after(RetryableFailure::SilentHost(&attempt.selected))
                 .await
     }
 
     /// Waits if that may help. Returns whether all endpoints get another attempt.
-    async fn wait_after(&mut self, failure: Failure<'_>) -> bool {
+    async fn wait_after(&mut self, failure: RetryableFailure<'_>) -> bool {
         let decision = self.wait.decide(failure, Instant::now());
-        if let (Failure::SilentHost(selected), Decision::RetryAfterPause) = (failure, decision) {
+        if let (RetryableFailure::SilentHost(selected), RetryDecision::RetryAfterPause) =
+            (failure, decision)
+        {
             // Only a new connection shows that the host is back without sending the request.
             selected.upstream().h1_pool.clear();
             self.lost.clear();
         }
-        if !decision.wait(&self.port.outlook_tx).await {
+        if !decision.wait(&self.port.availability_tx).await {
             return false;
         }
         self.tried.clear();
@@ -307,7 +312,7 @@ impl<'a> Attempts<'a> {
     ///
     /// # Errors
     /// The error for the client when there is no further attempt.
-    pub(super) fn failed(
+    pub(super) fn record_failure(
         &mut self,
         upstream: &Upstream,
         failure: AttemptError,
@@ -325,7 +330,7 @@ impl<'a> Attempts<'a> {
                 }
             }
             AttemptError::Lost | AttemptError::Vanished => {
-                upstream.requests.failed();
+                upstream.requests.record_failure();
                 // Idle connections to the same endpoint are probably lost, too.
                 upstream.h1_pool.clear();
                 let is_final = if matches!(failure, AttemptError::Vanished) {
@@ -351,7 +356,7 @@ impl<'a> Attempts<'a> {
                         | ProxyError::ResponseTimeout
                         | ProxyError::StreamReset(_)
                 ) {
-                    upstream.requests.failed();
+                    upstream.requests.record_failure();
                 }
                 let (port, endpoint) = (self.port, upstream.destination);
                 match &error {
@@ -387,7 +392,7 @@ mod tests {
         let port = ServedPort::new(([127, 0, 0, 1], 80).into());
         let endpoint = |host| (SocketAddr::from(([10, 0, 0, host], 80)).into(), 100);
         port.pool.replace(&(1..=4).map(endpoint).collect());
-        let shared = Shared::new(&Options::default(), 1024);
+        let shared = ProxyState::new(&Options::default(), 1024);
         let mut attempts = Attempts::new(&port, &shared, Instant::now(), true);
         let mut hosts = Vec::new();
         loop {
@@ -399,7 +404,7 @@ mod tests {
                 unreachable!("all are IPv4");
             };
             hosts.push(address.ip().octets()[3]);
-            if let Err(error) = attempts.failed(attempt.upstream(), failure()) {
+            if let Err(error) = attempts.record_failure(attempt.upstream(), failure()) {
                 return (hosts, error);
             }
         }

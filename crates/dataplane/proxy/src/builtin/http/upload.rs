@@ -37,14 +37,14 @@ const READING_BYTES_MIN: u64 = 1 << 20;
 const STALL_WARNING_AFTER: Duration = Duration::from_secs(8);
 
 /// Returns whether a response with this status accepts the request, so that the endpoint may need all of its body.
-pub(super) fn accepts(status: u16) -> bool {
+pub(super) fn is_success(status: u16) -> bool {
     status / 100 == 2
 }
 
 /// Returns how long an upload may stall after the end of a response with this status.
-pub(super) fn pause_max(status: u16, limits: &Limits) -> Duration {
+pub(super) fn stall_timeout(status: u16, limits: &Limits) -> Duration {
     // Some clients read the response only after they have sent everything, and a rejection must not wait long.
-    if accepts(status) {
+    if is_success(status) {
         limits.idle_timeout
     } else {
         LINGER_MAX
@@ -66,25 +66,25 @@ pub(super) enum UploadEnd {
 }
 
 /// Future that sends the body, and fails when the attempt has to end.
-type Sending<'a> = Pin<&'a mut (dyn Future<Output = Result<(), AttemptError>> + Send)>;
+type SendBodyFuture<'a> = Pin<&'a mut (dyn Future<Output = Result<(), AttemptError>> + Send)>;
 
 /// Upload of one attempt.
 pub(super) struct Upload<'a> {
     /// `None` once it has completed.
-    sending: Option<Sending<'a>>,
-    pub(super) progress: &'a Progress,
+    sending: Option<SendBodyFuture<'a>>,
+    pub(super) progress: &'a UploadProgress,
 }
 
 impl<'a> Upload<'a> {
     /// Wraps the future `sending`, which reports its progress to `progress`.
-    pub(super) fn new(sending: Sending<'a>, progress: &'a Progress) -> Self {
+    pub(super) fn new(sending: SendBodyFuture<'a>, progress: &'a UploadProgress) -> Self {
         let sending = Some(sending);
         Self { sending, progress }
     }
 
     /// Polls the upload and `work` concurrently. While the body is being sent, it is polled first.
     /// Afterwards the client is polled only if `work` is pending.
-    pub(super) fn poll_beside<T>(
+    pub(super) fn poll_alongside<T>(
         &mut self,
         cx: &mut Context<'_>,
         work: impl FnOnce(&mut Context<'_>) -> Poll<Result<T, AttemptError>>,
@@ -104,11 +104,11 @@ impl<'a> Upload<'a> {
     ///
     /// # Errors
     /// When the upload or the download fails.
-    pub(super) async fn beside(
+    pub(super) async fn run_alongside(
         &mut self,
         mut download: Pin<&mut impl Future<Output = Result<(), CopyError>>>,
     ) -> Result<(), CopyError> {
-        let both = poll_fn(|cx| self.poll_beside(cx, |cx| download.as_mut().poll(cx).map(Ok)));
+        let both = poll_fn(|cx| self.poll_alongside(cx, |cx| download.as_mut().poll(cx).map(Ok)));
         both.await.map_err(|failure| match failure {
             AttemptError::Vanished => CopyError::From(io::ErrorKind::TimedOut.into()),
             _ => CopyError::To(io::ErrorKind::ConnectionAborted.into()),
@@ -125,7 +125,7 @@ impl<'a> Upload<'a> {
         let (progress, responded) = (self.progress, Instant::now());
         let mut pause = pin!(sleep(pause_max));
         let mut stall = pin!(sleep(STALL_WARNING_AFTER));
-        let mut should_warn = accepts(status);
+        let mut should_warn = is_success(status);
         let (mut sent_bytes, mut read_bytes) = (progress.sent_bytes(), 0);
         let sending = poll_fn(|cx| {
             self.advance(cx)?;
@@ -151,13 +151,13 @@ impl<'a> Upload<'a> {
             pause.as_mut().poll(cx).map(Ok)
         });
         let has_client_failed = matches!(sending.await, Err(AttemptError::Final(_)));
-        if progress.is_whole() {
+        if progress.is_complete() {
             return UploadEnd::Whole;
         }
         if has_client_failed {
             return UploadEnd::Abandoned;
         }
-        let may_be_wanted = accepts(status) && !progress.may_be_declined.load(Relaxed);
+        let may_be_wanted = is_success(status) && !progress.may_be_declined.load(Relaxed);
         match (may_be_wanted, progress.has_ended()) {
             (false, false) => UploadEnd::Abandoned,
             (false, true) => UploadEnd::Declined,
@@ -188,7 +188,7 @@ impl<'a> Upload<'a> {
 /// Progress of an upload. Only one task uses it; the fields are atomic so that the task can move
 /// between threads.
 #[derive(Debug)]
-pub(super) struct Progress {
+pub(super) struct UploadProgress {
     /// Whether a body, or the rest of one, follows the head.
     pub(super) has_body: bool,
     has_ended: AtomicBool,
@@ -202,7 +202,7 @@ pub(super) struct Progress {
     pub(super) has_given_up: AtomicBool,
 }
 
-impl Progress {
+impl UploadProgress {
     pub(super) fn new(has_body: bool) -> Self {
         Self {
             has_body,
@@ -257,7 +257,7 @@ impl Progress {
     }
 
     /// Returns whether the endpoint has all of the body.
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn is_complete(&self) -> bool {
         self.is_whole.load(Relaxed)
     }
 }

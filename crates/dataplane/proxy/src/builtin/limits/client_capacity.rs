@@ -19,7 +19,7 @@ const SPARE_SHARE: usize = 16;
 /// Idle UDP sessions are evicted early to keep one in this many permits free.
 const FREE_SHARE: usize = 8;
 /// At most one in this many permits may be used for additional connections of HTTP/2 clients.
-const FURTHER_SHARE: usize = 2;
+const EXTRA_CONNECTION_SHARE: usize = 2;
 
 /// Maximum number of splice pipes for a process with this descriptor limit. A pipe takes two
 /// descriptors.
@@ -50,47 +50,53 @@ fn clients_max(descriptors: usize, ports: usize) -> usize {
 
 /// Permits for clients, as many as the descriptors allow.
 #[derive(Debug)]
-pub(in crate::builtin) struct Capacity {
+pub(in crate::builtin) struct ClientCapacity {
     pub(in crate::builtin) permits: Arc<Semaphore>,
     /// Limits how many of `permits` HTTP/2 clients may take for additional connections.
-    further: Arc<Semaphore>,
+    extra_connections: Arc<Semaphore>,
     descriptors: usize,
     /// Configured maximum.
     configured: usize,
     /// Number of permits, including those in use.
     size: AtomicUsize,
-    further_size: AtomicUsize,
+    extra_connections_size: AtomicUsize,
 }
 
-impl Capacity {
+impl ClientCapacity {
     /// Creates permits for at most `configured` clients, for a data plane that may use
     /// `descriptors` file descriptors.
     pub(in crate::builtin) fn new(descriptors: usize, configured: usize) -> Self {
         let capacity = Self {
             permits: Arc::new(Semaphore::new(0)),
-            further: Arc::new(Semaphore::new(0)),
+            extra_connections: Arc::new(Semaphore::new(0)),
             descriptors,
             configured,
             size: AtomicUsize::new(0),
-            further_size: AtomicUsize::new(0),
+            extra_connections_size: AtomicUsize::new(0),
         };
-        capacity.fit(0);
+        capacity.adjust_for_ports(0);
         capacity
     }
 
     /// Adapts the number of permits to the number of open ports. Permits in use are withdrawn by later calls. Only one
     /// task may call this.
-    pub(in crate::builtin) fn fit(&self, ports: usize) {
+    pub(in crate::builtin) fn adjust_for_ports(&self, ports: usize) {
         let wanted = clients_max(self.descriptors, ports).min(self.configured);
         resize(&self.permits, &self.size, wanted);
-        resize(&self.further, &self.further_size, wanted / FURTHER_SHARE);
+        resize(
+            &self.extra_connections,
+            &self.extra_connections_size,
+            wanted / EXTRA_CONNECTION_SHARE,
+        );
     }
 
     /// Waits until an HTTP/2 client may open an additional connection to an endpoint. Some permits
     /// are never used for these, so they cannot starve new clients.
-    pub(in crate::builtin) async fn acquire_further(&self) -> Option<[OwnedSemaphorePermit; 2]> {
+    pub(in crate::builtin) async fn acquire_extra_connection(
+        &self,
+    ) -> Option<[OwnedSemaphorePermit; 2]> {
         // Fails only if a semaphore is closed, which never happens.
-        let further = self.further.clone().acquire_owned().await.ok()?;
+        let further = self.extra_connections.clone().acquire_owned().await.ok()?;
         let permit = self.permits.clone().acquire_owned().await.ok()?;
         Some([further, permit])
     }
@@ -145,16 +151,16 @@ mod tests {
 
     #[test]
     fn permits_in_use_are_withdrawn_after_their_release() {
-        let capacity = Capacity::new(1024, 65_536);
+        let capacity = ClientCapacity::new(1024, 65_536);
         assert_eq!((capacity.max(), capacity.in_use()), (432, 0));
         let used = capacity.permits.try_acquire_many(400).unwrap();
-        capacity.fit(200);
+        capacity.adjust_for_ports(200);
         assert_eq!((capacity.max(), capacity.in_use()), (400, 400));
         drop(used);
-        capacity.fit(200);
+        capacity.adjust_for_ports(200);
         assert_eq!((capacity.max(), capacity.in_use()), (232, 0));
-        capacity.fit(0);
+        capacity.adjust_for_ports(0);
         assert_eq!(capacity.permits.available_permits(), 432);
-        assert_eq!(Capacity::new(1024, 2).max(), 2);
+        assert_eq!(ClientCapacity::new(1024, 2).max(), 2);
     }
 }

@@ -14,7 +14,7 @@ use crate::lock;
 /// Linux's default range, used if the system's range cannot be read.
 const DEFAULT_RANGE: RangeInclusive<u16> = 32_768..=60_999;
 /// Time after which the settings are read again.
-const AGE_MAX: Duration = Duration::from_secs(10);
+const CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// Snapshot of the ephemeral port range.
 #[derive(Debug, PartialEq, Eq)]
@@ -23,14 +23,14 @@ pub(in crate::builtin) struct PortRange {
     pub(in crate::builtin) count: usize,
     /// Ports that the proxy may choose itself: the odd ones of the last quarter. Linux prefers even ports for connections,
     /// and Docker publishes ports from the beginning of the range.
-    pub(in crate::builtin) own: Vec<u16>,
+    pub(in crate::builtin) explicit_source_ports: Vec<u16>,
 }
 
 /// Cached ephemeral port range, which is read again periodically.
 #[derive(Debug)]
-pub(in crate::builtin) struct LocalPorts(Mutex<(Instant, Arc<PortRange>)>);
+pub(in crate::builtin) struct EphemeralPortCache(Mutex<(Instant, Arc<PortRange>)>);
 
-impl LocalPorts {
+impl EphemeralPortCache {
     pub(in crate::builtin) fn new() -> Self {
         let range = PortRange::read().unwrap_or_else(|| PortRange::new(DEFAULT_RANGE, &[]));
         Self(Mutex::new((Instant::now(), Arc::new(range))))
@@ -38,7 +38,7 @@ impl LocalPorts {
 
     pub(in crate::builtin) fn range(&self, now: Instant) -> Arc<PortRange> {
         let (read_at, range) = &mut *lock(&self.0);
-        if now.saturating_duration_since(*read_at) >= AGE_MAX {
+        if now.saturating_duration_since(*read_at) >= CACHE_TTL {
             *read_at = now;
             if let Some(current) = PortRange::read() {
                 *range = Arc::new(current);
@@ -54,7 +54,10 @@ impl PortRange {
         let count = range.clone().filter(is_free).count();
         let last_quarter = range.rev().filter(is_free).take(count / 4);
         let own = last_quarter.filter(|port| port % 2 == 1).collect();
-        Self { count, own }
+        Self {
+            count,
+            explicit_source_ports: own,
+        }
     }
 
     fn read() -> Option<Self> {
@@ -81,9 +84,12 @@ mod tests {
     #[test]
     fn own_ports_are_an_eighth_of_the_range_without_reserved_ones() {
         let usual = PortRange::parse("32768\t60999\n", "\n").unwrap();
-        assert_eq!((usual.count, usual.own.len()), (28_232, 3529));
+        assert_eq!(
+            (usual.count, usual.explicit_source_ports.len()),
+            (28_232, 3529)
+        );
         let small = PortRange::parse("100\t119\n", "80,115,117-119\n").unwrap();
-        assert_eq!((small.count, small.own), (16, vec![113]));
+        assert_eq!((small.count, small.explicit_source_ports), (16, vec![113]));
         assert_eq!(PortRange::parse("", ""), None);
     }
 }

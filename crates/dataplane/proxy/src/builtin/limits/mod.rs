@@ -8,7 +8,7 @@ use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::client_acl::NamedClient;
+use crate::client_acl::AllowedClient;
 
 /// Start options of the data plane.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -25,7 +25,7 @@ pub struct Options {
     pub gossip_ip: Option<IpAddr>,
     /// Clients of private routes besides this host and its containers.
     #[serde(default)]
-    pub private_clients: Vec<NamedClient>,
+    pub private_clients: Vec<AllowedClient>,
     /// Directory of the socket for stand-ins.
     #[serde(default)]
     pub stand_in_directory: Option<PathBuf>,

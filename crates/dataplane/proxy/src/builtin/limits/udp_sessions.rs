@@ -18,7 +18,7 @@ use std::{
 
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{client_capacity::Capacity, ephemeral_ports::PortRange};
+use super::{client_capacity::ClientCapacity, ephemeral_ports::PortRange};
 use crate::{builtin::cancel_flag::CancelFlag, lock};
 
 /// UDP sessions may use one in this many client permits and ephemeral ports.
@@ -29,40 +29,40 @@ const SHED_SHARE: usize = 8;
 #[derive(Debug)]
 pub(in crate::builtin) struct SessionBudget {
     start: Instant,
-    table: Mutex<Table>,
+    table: Mutex<SessionTable>,
 }
 
 /// Slot of one session in the budget. Dropping it frees the slot.
 #[derive(Debug)]
-pub(in crate::builtin) struct Seat {
+pub(in crate::builtin) struct SessionSlot {
     budget: Arc<SessionBudget>,
     address: SocketAddr,
     number: u64,
-    usage: Arc<Usage>,
+    usage: Arc<SessionActivity>,
 }
 
 /// Activity of one session. Times are microseconds since the budget was created.
 #[derive(Debug, Default)]
-struct Usage {
+struct SessionActivity {
     /// Time of the last datagram.
-    used: AtomicU64,
+    last_used: AtomicU64,
     /// Time under which the session is indexed in its group. It catches up with `used` only during
     /// the search for the oldest session, so that a datagram needs no lock.
-    filed: AtomicU64,
+    indexed_at: AtomicU64,
     evicted: CancelFlag,
 }
 
 #[derive(Debug, Default)]
-struct Table {
+struct SessionTable {
     /// Sessions by the address of their service port or instance. No group is empty.
-    groups: HashMap<SocketAddr, Group>,
+    groups: HashMap<SocketAddr, SessionGroup>,
     count: usize,
     next_number: u64,
     evicted_total: u64,
 }
 
-/// Sessions by [`Usage::filed`] and number.
-type Group = BTreeMap<(u64, u64), (Arc<Usage>, OwnedSemaphorePermit)>;
+/// Sessions by [`SessionActivity::indexed_at`] and number.
+type SessionGroup = BTreeMap<(u64, u64), (Arc<SessionActivity>, OwnedSemaphorePermit)>;
 
 impl SessionBudget {
     pub(in crate::builtin) fn new() -> Self {
@@ -76,26 +76,26 @@ impl SessionBudget {
     pub(in crate::builtin) fn admit(
         self: &Arc<Self>,
         address: SocketAddr,
-        capacity: &Capacity,
+        capacity: &ClientCapacity,
         ports: &PortRange,
         now: Instant,
-    ) -> Option<Seat> {
+    ) -> Option<SessionSlot> {
         let count_max = (capacity.max().min(ports.count) / SHARE).max(1);
         let mut table = lock(&self.table);
         let free = (table.count < count_max).then(|| capacity.permits.clone().try_acquire_owned());
         // A permit is for two descriptors, so the evicted session may close its socket a moment later.
         let permit = free.and_then(Result::ok).or_else(|| table.evict())?;
         let (time, number) = (self.time(now), table.next_number);
-        let usage = Arc::new(Usage {
-            used: time.into(),
-            filed: time.into(),
+        let usage = Arc::new(SessionActivity {
+            last_used: time.into(),
+            indexed_at: time.into(),
             evicted: CancelFlag::default(),
         });
         let group = table.groups.entry(address).or_default();
         group.insert((time, number), (usage.clone(), permit));
         table.count += 1;
         table.next_number += 1;
-        Some(Seat {
+        Some(SessionSlot {
             budget: self.clone(),
             address,
             number,
@@ -133,7 +133,7 @@ impl SessionBudget {
     }
 }
 
-impl Table {
+impl SessionTable {
     /// Evicts the oldest session of the largest group, and returns its permit.
     fn evict(&mut self) -> Option<OwnedSemaphorePermit> {
         let (address, _) = self.groups.iter().max_by_key(|(_, group)| group.len())?;
@@ -146,12 +146,12 @@ impl Table {
         // Bounded, since busy sessions are used again during the search.
         for _ in 0..group.len() {
             let first = group.first_entry()?;
-            let ((filed, number), used) = (*first.key(), first.get().0.used.load(Relaxed));
+            let ((filed, number), used) = (*first.key(), first.get().0.last_used.load(Relaxed));
             if used == filed {
                 break;
             }
             let (usage, permit) = first.remove();
-            usage.filed.store(used, Relaxed);
+            usage.indexed_at.store(used, Relaxed);
             group.insert((used, number), (usage, permit));
         }
         let key = *group.keys().next().filter(|(filed, _)| *filed <= limit)?;
@@ -165,7 +165,7 @@ impl Table {
         &mut self,
         address: SocketAddr,
         key: (u64, u64),
-    ) -> Option<(Arc<Usage>, OwnedSemaphorePermit)> {
+    ) -> Option<(Arc<SessionActivity>, OwnedSemaphorePermit)> {
         let group = self.groups.get_mut(&address)?;
         let entry = group.remove(&key)?;
         if group.is_empty() {
@@ -176,15 +176,15 @@ impl Table {
     }
 }
 
-impl Seat {
+impl SessionSlot {
     /// Records a datagram.
     pub(in crate::builtin) fn touch(&self, now: Instant) {
-        self.usage.used.store(self.budget.time(now), Relaxed);
+        self.usage.last_used.store(self.budget.time(now), Relaxed);
     }
 
     /// Time without a datagram.
     pub(in crate::builtin) fn idle(&self, now: Instant) -> Duration {
-        let used = self.usage.used.load(Relaxed);
+        let used = self.usage.last_used.load(Relaxed);
         Duration::from_micros(self.budget.time(now).saturating_sub(used))
     }
 
@@ -196,11 +196,14 @@ impl Seat {
     /// Frees the slot of a session that has ended.
     pub(in crate::builtin) fn release(&self) {
         let mut table = lock(&self.budget.table);
-        table.remove(self.address, (self.usage.filed.load(Relaxed), self.number));
+        table.remove(
+            self.address,
+            (self.usage.indexed_at.load(Relaxed), self.number),
+        );
     }
 }
 
-impl Drop for Seat {
+impl Drop for SessionSlot {
     fn drop(&mut self) {
         self.release();
     }
@@ -212,7 +215,7 @@ mod tests {
 
     struct Rig {
         budget: Arc<SessionBudget>,
-        capacity: Capacity,
+        capacity: ClientCapacity,
         ports: PortRange,
     }
 
@@ -220,10 +223,10 @@ mod tests {
         fn new(permits: usize, ports: usize) -> Self {
             Self {
                 budget: Arc::new(SessionBudget::new()),
-                capacity: Capacity::new(1024, permits),
+                capacity: ClientCapacity::new(1024, permits),
                 ports: PortRange {
                     count: ports,
-                    own: Vec::new(),
+                    explicit_source_ports: Vec::new(),
                 },
             }
         }
@@ -232,13 +235,13 @@ mod tests {
             self.budget.start + Duration::from_secs(second)
         }
 
-        fn admit(&self, port: u16, second: u64) -> Option<Seat> {
+        fn admit(&self, port: u16, second: u64) -> Option<SessionSlot> {
             let (address, now) = (([10, 0, 0, 1], port).into(), self.at(second));
             self.budget.admit(address, &self.capacity, &self.ports, now)
         }
     }
 
-    fn evicted<const N: usize>(seats: [&Seat; N]) -> [bool; N] {
+    fn evicted<const N: usize>(seats: [&SessionSlot; N]) -> [bool; N] {
         seats.map(|seat| seat.evicted().is_cancelled())
     }
 

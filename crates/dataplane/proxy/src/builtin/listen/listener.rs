@@ -23,7 +23,7 @@ use tokio_util::{
 use crate::{
     builtin::{
         http,
-        proxy_state::{Shared, wait_for_turn},
+        proxy_state::{ProxyState, acquire_client_permit},
         served_port::ServedPort,
         tcp::connection::{Caller, ConnectionGuard, admit, reset, serve_tcp},
         udp::ServiceSocket,
@@ -45,7 +45,7 @@ pub(in crate::builtin) enum OpenSocket {
 
 impl OpenSocket {
     /// Returns the port number of the socket itself.
-    pub(in crate::builtin) fn number(&self) -> u16 {
+    pub(in crate::builtin) fn local_port(&self) -> u16 {
         let address = match self {
             Self::Tcp(socket) => socket.local_addr(),
             Self::Udp(socket) => socket.address(),
@@ -60,9 +60,9 @@ impl OpenSocket {
 pub(in crate::builtin) struct Listener {
     pub(in crate::builtin) socket: OpenSocket,
     pub(in crate::builtin) intake: Intake,
-    /// See [`OpenSocket::number`].
-    pub(in crate::builtin) number: u16,
-    clients: Clients,
+    /// See [`OpenSocket::local_port`].
+    pub(in crate::builtin) local_port: u16,
+    clients: ClientAcceptor,
     stop: CancellationToken,
     /// The task that serves clients; `None` while the listener is paused.
     task: Option<JoinHandle<()>>,
@@ -73,7 +73,7 @@ impl Listener {
         socket: OpenSocket,
         intake: Intake,
         port: &Arc<ServedPort>,
-        shared: &Arc<Shared>,
+        shared: &Arc<ProxyState>,
     ) -> Self {
         let mut listener = Self::paused(socket, intake, port, shared);
         listener.resume();
@@ -82,11 +82,11 @@ impl Listener {
 
     /// Returns a paused listener for the socket of a stand-in.
     #[cfg(target_os = "linux")]
-    pub(in crate::builtin) fn of_stand_in(
+    pub(in crate::builtin) fn for_stand_in(
         socket: OpenSocket,
         port: &Arc<ServedPort>,
-        shared: &Arc<Shared>,
-        tether: &Tether,
+        shared: &Arc<ProxyState>,
+        tether: &ConnectionGroup,
     ) -> Self {
         let mut listener = Self::paused(socket, Intake::Direct, port, shared);
         listener.clients.tether = Some(tether.clone());
@@ -97,13 +97,13 @@ impl Listener {
         socket: OpenSocket,
         intake: Intake,
         port: &Arc<ServedPort>,
-        shared: &Arc<Shared>,
+        shared: &Arc<ProxyState>,
     ) -> Self {
         Self {
-            number: socket.number(),
+            local_port: socket.local_port(),
             socket,
             intake,
-            clients: Clients {
+            clients: ClientAcceptor {
                 port: port.clone(),
                 shared: shared.clone(),
                 intake,
@@ -157,7 +157,7 @@ pub(in crate::builtin) async fn close(listeners: impl IntoIterator<Item = Listen
         listener.pause().await;
         match &listener.socket {
             OpenSocket::Tcp(socket) => listener.clients.accept_waiting(socket),
-            OpenSocket::Udp(socket) if listener.intake == Intake::Direct => socket.yield_number(),
+            OpenSocket::Udp(socket) if listener.intake == Intake::Direct => socket.allow_rebind(),
             OpenSocket::Udp(_) => {}
         }
     }
@@ -209,7 +209,7 @@ pub(in crate::builtin) fn into_std(listener: Arc<TcpListener>) -> Option<std::ne
 
 /// Group of connections that can be closed together.
 #[derive(Debug, Clone)]
-pub(in crate::builtin) struct Tether {
+pub(in crate::builtin) struct ConnectionGroup {
     cut: CancellationToken,
     /// When notified, closes the connections that are open at that moment, in every group that
     /// shares it.
@@ -217,7 +217,7 @@ pub(in crate::builtin) struct Tether {
     watchers: TaskTracker,
 }
 
-impl Tether {
+impl ConnectionGroup {
     #[cfg(target_os = "linux")]
     pub(in crate::builtin) fn new(interruption: Arc<Notify>) -> Self {
         Self {
@@ -229,7 +229,7 @@ impl Tether {
 
     /// Adds a connection to the group. A separate task waits for the close signal, so that it costs
     /// the connection nothing per request.
-    fn hold(&self, connection: JoinHandle<()>) {
+    fn track(&self, connection: JoinHandle<()>) {
         let connection = AbortOnDropHandle::new(connection);
         let cut = self.cut.clone().cancelled_owned();
         let interrupted = self.interruption.clone().notified_owned();
@@ -244,7 +244,7 @@ impl Tether {
 
     /// Waits up to `time` for the connections to finish, and then closes the rest.
     #[cfg(target_os = "linux")]
-    pub(in crate::builtin) async fn cut_after(&self, time: std::time::Duration) {
+    pub(in crate::builtin) async fn close_after(&self, time: std::time::Duration) {
         self.watchers.close();
         let _ = tokio::time::timeout(time, self.watchers.wait()).await;
         self.cut.cancel();
@@ -254,14 +254,14 @@ impl Tether {
 
 /// Accepts the connections of one TCP socket and spawns a task for each.
 #[derive(Debug, Clone)]
-struct Clients {
+struct ClientAcceptor {
     port: Arc<ServedPort>,
-    shared: Arc<Shared>,
+    shared: Arc<ProxyState>,
     intake: Intake,
-    tether: Option<Tether>,
+    tether: Option<ConnectionGroup>,
 }
 
-impl Clients {
+impl ClientAcceptor {
     async fn accept(self, socket: Arc<TcpListener>, stop: CancellationToken) {
         let mut stopped = std::pin::pin!(stop.cancelled());
         loop {
@@ -281,7 +281,7 @@ impl Clients {
                 // queue.
                 Ok(client) => tokio::select! {
                     biased;
-                    permit = wait_for_turn(self.port.address, &self.shared) => self.serve(client, permit),
+                    permit = acquire_client_permit(self.port.address, &self.shared) => self.serve(client, permit),
                     // The client is already accepted, so the next proxy could not serve it.
                     () = &mut stopped => return self.serve(client, None),
                 },
@@ -308,7 +308,7 @@ impl Clients {
         }
         let connection = start_connection(client, &self.port, &self.shared, permit);
         if let (Some(tether), Some(connection)) = (&self.tether, connection) {
-            tether.hold(connection);
+            tether.track(connection);
         }
     }
 }
@@ -326,7 +326,7 @@ fn accept_now(socket: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
 fn start_connection(
     (client, address): (TcpStream, SocketAddr),
     port: &Arc<ServedPort>,
-    shared: &Arc<Shared>,
+    shared: &Arc<ProxyState>,
     permit: Option<OwnedSemaphorePermit>,
 ) -> Option<JoinHandle<()>> {
     let is_private = port.gate.is_private();
@@ -361,12 +361,12 @@ fn start_connection(
     })
 }
 
-async fn handle_accept_error(error: &io::Error, port: &ServedPort, shared: &Shared) {
+async fn handle_accept_error(error: &io::Error, port: &ServedPort, shared: &ProxyState) {
     if is_client_abort(error) {
         return;
     }
     shared.accept_failures.fetch_add(1, Relaxed);
-    if lock(&shared.accept_failure).begins(Instant::now()) {
+    if lock(&shared.accept_failure).record_failure(Instant::now()) {
         tracing::warn!(address = %port.address, %error, remedy = "raise the limit of open files", "cannot accept connections; trying again");
     }
     // The listener stays readable, so without a delay the accept loop would spin.

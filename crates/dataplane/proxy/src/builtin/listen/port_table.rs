@@ -12,15 +12,15 @@ use std::{
 };
 
 use catalog::{Protocol, ProxyMode};
-use routes::{Intake, Placement, PortKey, Route, Routes};
+use routes::{Intake, PortKey, PortPlacement, Route, Routes};
 use tokio::task::coop::consume_budget;
 
 use super::{
     listener::{self, Listener, OpenSocket},
-    socket_opener::{self, Opener, Receiver},
+    socket_opener::{self, PortTarget, SocketOpener},
 };
 use crate::builtin::{
-    ListenError, ListenState, PortStatus, proxy_state::Shared, served_port::ServedPort,
+    ListenError, ListenState, PortStatus, proxy_state::ProxyState, served_port::ServedPort,
     udp::ServiceSocket,
 };
 
@@ -30,7 +30,7 @@ use crate::builtin::{
 const VACANT_HOLD: Duration = Duration::from_secs(60);
 /// Time for the TCP handshakes in progress on a socket to finish, after the kernel has switched to
 /// another socket.
-const LAST_HANDSHAKES: Duration = Duration::from_millis(20);
+const HANDSHAKE_GRACE: Duration = Duration::from_millis(20);
 
 /// Open sockets by ServicePort.
 #[derive(Debug, Default)]
@@ -45,17 +45,17 @@ pub struct Listeners {
 
 /// All ports of a proxy.
 #[derive(Debug)]
-pub(in crate::builtin) struct Ports {
+pub(in crate::builtin) struct PortTable {
     bind: IpAddr,
     /// Second address of the ports, as `::1` is for 127.0.0.1.
-    pub(in crate::builtin) twin_bind: Option<IpAddr>,
-    shared: Arc<Shared>,
-    opener: Opener,
-    entries: BTreeMap<PortKey, Entry>,
+    pub(in crate::builtin) secondary_bind: Option<IpAddr>,
+    shared: Arc<ProxyState>,
+    opener: SocketOpener,
+    entries: BTreeMap<PortKey, PortEntry>,
     /// See [`Routes::vacant`].
-    vacant: Arc<BTreeMap<PortKey, Placement>>,
+    vacant: Arc<BTreeMap<PortKey, PortPlacement>>,
     /// Ports in tcp mode that are no longer in the routes, each with the time of its removal.
-    held: BTreeMap<PortKey, (Placement, Instant)>,
+    held: BTreeMap<PortKey, (PortPlacement, Instant)>,
     /// Sockets inherited from the previous proxy, kept until the first routes are applied.
     inherited: Listeners,
     /// UDP sockets that no longer receive, but still send the last replies of their sessions.
@@ -64,17 +64,17 @@ pub(in crate::builtin) struct Ports {
 
 /// One ServicePort with its listeners and their state.
 #[derive(Debug)]
-pub(in crate::builtin) struct Entry {
+pub(in crate::builtin) struct PortEntry {
     pub(in crate::builtin) port: Arc<ServedPort>,
-    placement: Placement,
+    placement: PortPlacement,
     listener: Option<Listener>,
     state: ListenState,
-    twin: Twin,
+    twin: SecondaryListener,
 }
 
-/// Listener of a port on the secondary address, [`Ports::twin_bind`].
+/// Listener of a port on the secondary address, [`PortTable::secondary_bind`].
 #[derive(Debug)]
-enum Twin {
+enum SecondaryListener {
     /// The port is closed on the primary address, or the machine lacks the secondary address.
     Absent,
     Open(Box<Listener>),
@@ -82,7 +82,7 @@ enum Twin {
     Taken,
 }
 
-impl Twin {
+impl SecondaryListener {
     fn take(&mut self) -> Option<Listener> {
         match std::mem::replace(self, Self::Absent) {
             Self::Open(listener) => Some(*listener),
@@ -91,7 +91,7 @@ impl Twin {
     }
 }
 
-impl Entry {
+impl PortEntry {
     /// Returns the status; `None` for a port that another data plane serves.
     pub(in crate::builtin) fn status(&self, now: Instant) -> Option<PortStatus> {
         let intake = self.listener.as_ref().map(|listener| listener.intake);
@@ -99,7 +99,7 @@ impl Entry {
             listen: self.state.clone(),
             redirected: matches!(intake, Some(Intake::Redirected | Intake::Steered)),
             steered: intake == Some(Intake::Steered),
-            is_twin_taken: self.is_twin_taken(),
+            is_twin_taken: self.is_secondary_taken(),
             ..self.port.status(now)
         })
     }
@@ -109,7 +109,7 @@ impl Entry {
         match published {
             Some(published) => {
                 self.state != published.listen
-                    || self.is_twin_taken() != published.is_twin_taken
+                    || self.is_secondary_taken() != published.is_twin_taken
                     || self.port.has_changed(published)
             }
             None => !self.is_external(),
@@ -123,12 +123,12 @@ impl Entry {
         }
     }
 
-    fn is_twin_taken(&self) -> bool {
-        matches!(self.twin, Twin::Taken)
+    fn is_secondary_taken(&self) -> bool {
+        matches!(self.twin, SecondaryListener::Taken)
     }
 
     fn is_external(&self) -> bool {
-        self.placement == Placement::External
+        self.placement == PortPlacement::External
     }
 
     /// Whether the last attempt to open a socket has failed.
@@ -137,18 +137,18 @@ impl Entry {
     }
 }
 
-impl Ports {
+impl PortTable {
     pub(in crate::builtin) fn new(
         bind: IpAddr,
         gossip_port: u16,
-        shared: Arc<Shared>,
+        shared: Arc<ProxyState>,
         inherited: Listeners,
     ) -> Self {
         Self {
             bind,
-            twin_bind: None,
+            secondary_bind: None,
             shared,
-            opener: Opener::new(bind, gossip_port),
+            opener: SocketOpener::new(bind, gossip_port),
             entries: BTreeMap::new(),
             vacant: Arc::default(),
             held: BTreeMap::new(),
@@ -157,7 +157,7 @@ impl Ports {
         }
     }
 
-    pub(in crate::builtin) fn entries(&self) -> &BTreeMap<PortKey, Entry> {
+    pub(in crate::builtin) fn entries(&self) -> &BTreeMap<PortKey, PortEntry> {
         &self.entries
     }
 
@@ -175,11 +175,11 @@ impl Ports {
 
     /// Whether a port waits for another attempt to open it.
     pub(in crate::builtin) fn has_failure(&self) -> bool {
-        self.entries.values().any(Entry::needs_socket)
+        self.entries.values().any(PortEntry::needs_socket)
     }
 
     /// Applies the differences between two routes. Returns the ports that have changed.
-    pub(in crate::builtin) async fn follow(
+    pub(in crate::builtin) async fn apply_routes(
         &mut self,
         before: &Routes,
         routes: &Routes,
@@ -188,8 +188,8 @@ impl Ports {
         for (key, route) in routes.changes_since(before) {
             changed.push(key);
             match route {
-                Some(route) => unplaced.extend(self.route(key, route).then_some(key)),
-                None => gone.extend(self.unroute(key).then_some(key)),
+                Some(route) => unplaced.extend(self.set_route(key, route).then_some(key)),
+                None => gone.extend(self.remove_route(key).then_some(key)),
             }
             // Thousands of ports must not keep this thread from the requests of others.
             consume_budget().await;
@@ -213,10 +213,10 @@ impl Ports {
         }
         // A proxy without a predecessor starts with empty routes numbered 0, which do not count as
         // the first.
-        let is_first = !self.opener.has_announced && routes.number > 0;
+        let is_first = !self.opener.has_synced_kernel && routes.number > 0;
         if is_first || are_vacancies_new || !unplaced.is_empty() || !gone.is_empty() {
             changed.extend(&gone);
-            self.rearrange(&unplaced, &gone).await;
+            self.reconcile_sockets(&unplaced, &gone).await;
         }
         changed
     }
@@ -230,44 +230,44 @@ impl Ports {
             drop(entry.listener.take_if(|listener| listener.has_ended()));
             if entry.port.vacant_since().is_some_and(is_over) {
                 gone.insert(*key);
-            } else if entry.needs_socket() || entry.is_twin_taken() {
+            } else if entry.needs_socket() || entry.is_secondary_taken() {
                 failed.push(*key);
             }
         }
         let count_before = self.held.len();
         self.held.retain(|_, (_, since)| !is_over(*since));
         if !failed.is_empty() || !gone.is_empty() || self.held.len() < count_before {
-            self.rearrange(&failed, &gone).await;
+            self.reconcile_sockets(&failed, &gone).await;
         }
         self.opener.check();
         self.report_redirects();
     }
 
     /// Sets the route of a port. Returns whether its socket may have to change.
-    fn route(&mut self, key: PortKey, route: &Route) -> bool {
+    fn set_route(&mut self, key: PortKey, route: &Route) -> bool {
         let placement = route.placement;
         if let Some(entry) = self.entries.get_mut(&key) {
-            entry.port.follow(route);
+            entry.port.apply_route(route);
             let previous = std::mem::replace(&mut entry.placement, placement);
             return previous != placement;
         }
         self.held.remove(&key);
         let port = Arc::new(ServedPort::new(SocketAddr::new(self.bind, key.1)));
-        port.follow(route);
+        port.apply_route(route);
         let listener = self.inherit(key, &port);
-        let entry = Entry {
+        let entry = PortEntry {
             port,
             placement,
             listener,
             state: ListenState::Starting,
-            twin: Twin::Absent,
+            twin: SecondaryListener::Absent,
         };
         self.entries.insert(key, entry);
         true
     }
 
     /// Removes the route of a port. Returns whether the port closes immediately.
-    fn unroute(&mut self, key: PortKey) -> bool {
+    fn remove_route(&mut self, key: PortKey) -> bool {
         let Some(entry) = self.entries.get(&key) else {
             return false;
         };
@@ -294,7 +294,7 @@ impl Ports {
                 OpenSocket::Udp(Arc::new(ServiceSocket::adopt(socket).ok()?))
             }
         };
-        let intake = match socket.number() == number {
+        let intake = match socket.local_port() == number {
             true => Intake::Direct,
             false => Intake::Redirected,
         };
@@ -302,11 +302,17 @@ impl Ports {
     }
 
     /// Gives the `unplaced` ports the sockets that their placements require, and closes the ports that are `gone`.
-    async fn rearrange(&mut self, unplaced: &[PortKey], gone: &BTreeSet<PortKey>) {
+    async fn reconcile_sockets(&mut self, unplaced: &[PortKey], gone: &BTreeSet<PortKey>) {
         let mut replaced = Vec::new();
         for key in unplaced {
-            replaced.extend(self.place(*key).map(|listener| (*key, listener)));
-            replaced.extend(self.place_twin(*key).map(|listener| (*key, listener)));
+            replaced.extend(
+                self.reconcile_listener(*key)
+                    .map(|listener| (*key, listener)),
+            );
+            replaced.extend(
+                self.reconcile_secondary(*key)
+                    .map(|listener| (*key, listener)),
+            );
             consume_budget().await;
         }
         let mut closed = Vec::new();
@@ -317,7 +323,7 @@ impl Ports {
                 closed.push(entry.port);
             }
         }
-        self.announce();
+        self.sync_kernel();
         let mut has_steering_changed = false;
         for (key, listener) in &replaced {
             if listener.intake == Intake::Steered {
@@ -325,14 +331,14 @@ impl Ports {
             }
             let successor = self.entries.get(key);
             has_steering_changed |= successor.is_some_and(|entry| match entry.placement {
-                Placement::External => listener.intake == Intake::Steered,
+                PortPlacement::External => listener.intake == Intake::Steered,
                 placement => placement.preferred() == Some(Intake::Steered),
             });
         }
         // Wait only if steering has changed: in other cases a container may be about to start, and
         // needs the port number immediately.
         if has_steering_changed {
-            tokio::time::sleep(LAST_HANDSHAKES).await;
+            tokio::time::sleep(HANDSHAKE_GRACE).await;
         }
         listener::close(replaced.into_iter().map(|(_, listener)| listener)).await;
         for port in closed {
@@ -341,12 +347,12 @@ impl Ports {
     }
 
     /// Opens the socket that a port requires. Returns the listener that it no longer needs.
-    fn place(&mut self, key: PortKey) -> Option<Listener> {
+    fn reconcile_listener(&mut self, key: PortKey) -> Option<Listener> {
         let entry = self.entries.get_mut(&key)?;
-        let wanted = self.opener.intake(entry.placement);
+        let wanted = self.opener.interception_mode(entry.placement);
         entry.port.set_closed(wanted.is_none());
         let Some(wanted) = wanted else {
-            entry.state = ListenState::Failed(ListenError::used_here(entry.port.address));
+            entry.state = ListenState::Failed(ListenError::published_locally(entry.port.address));
             return entry.listener.take();
         };
         let current = entry.listener.as_ref().map(|listener| listener.intake);
@@ -373,29 +379,29 @@ impl Ports {
     /// Opens a port on the secondary address, but only while it is open on the primary one:
     /// otherwise it would take `localhost` clients from the process that has the primary. Returns
     /// the listener that is no longer needed.
-    fn place_twin(&mut self, key: PortKey) -> Option<Listener> {
-        let address = SocketAddr::new(self.twin_bind?, key.1);
+    fn reconcile_secondary(&mut self, key: PortKey) -> Option<Listener> {
+        let address = SocketAddr::new(self.secondary_bind?, key.1);
         let entry = self.entries.get_mut(&key)?;
         if entry.listener.is_none() {
             return entry.twin.take();
         }
-        if !matches!(entry.twin, Twin::Open(_)) {
+        if !matches!(entry.twin, SecondaryListener::Open(_)) {
             entry.twin = match socket_opener::bind(key.0, address) {
-                Ok(socket) => Twin::Open(
+                Ok(socket) => SecondaryListener::Open(
                     Listener::start(socket, Intake::Direct, &entry.port, &self.shared).into(),
                 ),
-                Err(error) if error.kind() == ErrorKind::AddrInUse => Twin::Taken,
-                Err(_) => Twin::Absent,
+                Err(error) if error.kind() == ErrorKind::AddrInUse => SecondaryListener::Taken,
+                Err(_) => SecondaryListener::Absent,
             };
         }
         None
     }
 
-    fn announce(&mut self) {
+    fn sync_kernel(&mut self) {
         let mut ports = Vec::new();
         for (key, entry) in &self.entries {
             if let Some(listener) = &entry.listener {
-                let receiver = Receiver::Socket(listener.intake, listener.number);
+                let receiver = PortTarget::Socket(listener.intake, listener.local_port);
                 ports.push((*key, entry.placement, receiver));
             }
         }
@@ -405,9 +411,9 @@ impl Ports {
             .map(|(key, (placement, _))| (key, placement));
         let unnamed = unnamed.filter(|(key, _)| !self.vacant.contains_key(key));
         for (key, placement) in self.vacant.iter().chain(unnamed) {
-            ports.push((*key, *placement, Receiver::Vacant));
+            ports.push((*key, *placement, PortTarget::Vacant));
         }
-        self.opener.announce(&ports);
+        self.opener.sync_kernel(&ports);
         self.report_redirects();
     }
 
@@ -446,14 +452,14 @@ impl Ports {
                     OpenSocket::Udp(socket) => {
                         listeners
                             .udp
-                            .extend(socket.share().map(|socket| (*number, socket)));
+                            .extend(socket.try_clone().map(|socket| (*number, socket)));
                         self.replying.push((entry.port.clone(), socket));
                     }
                 }
             } else if let Some(socket) = entry.udp_socket() {
                 listeners
                     .redirected_udp
-                    .extend(socket.share().map(|socket| (*number, socket)));
+                    .extend(socket.try_clone().map(|socket| (*number, socket)));
             }
         }
         listeners
@@ -481,7 +487,7 @@ impl Ports {
             .iter()
             .any(|listener| listener.intake != Intake::Direct)
         {
-            tokio::time::sleep(LAST_HANDSHAKES).await;
+            tokio::time::sleep(HANDSHAKE_GRACE).await;
         }
         listener::close(listeners).await;
         for port in ports {

@@ -1,6 +1,6 @@
 //! Sockets of ServicePorts, and the three ways in which clients reach them: see [`Intake`].
 //!
-//! A [`Placement`] names the preferred interception mode, and the fallback if the kernel does not
+//! A [`PortPlacement`] names the preferred interception mode, and the fallback if the kernel does not
 //! support steering.
 
 use std::{
@@ -11,7 +11,7 @@ use std::{
 };
 
 use catalog::Protocol;
-use routes::{Intake, Placement, PortKey};
+use routes::{Intake, PortKey, PortPlacement};
 use tracing::{debug, warn};
 
 use super::listener::{self, BACKLOG, OpenSocket};
@@ -22,17 +22,17 @@ use crate::builtin::{ListenError, udp::ServiceSocket};
 use crate::{nft::redirects::Redirects, steering::Steering};
 
 /// Redirect target that makes the kernel refuse clients, since no socket can be bound to port 0.
-const NOWHERE: u16 = 0;
+const REFUSING_PORT: u16 = 0;
 
 /// Opens the sockets of ServicePorts, and sets up steering and redirects for them in the kernel.
 #[derive(Debug)]
-pub(super) struct Opener {
+pub(super) struct SocketOpener {
     bind: IpAddr,
     steering: SteeringState,
     pub(super) redirects: Redirects,
     /// Whether this proxy has configured the kernel for its ports. Until then, the nftables tables
     /// of a killed proxy stay, and keep other processes from getting its clients.
-    pub(super) has_announced: bool,
+    pub(super) has_synced_kernel: bool,
 }
 
 #[derive(Debug)]
@@ -46,32 +46,32 @@ enum SteeringState {
 
 /// Where the kernel should deliver the traffic of a port.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Receiver {
+pub(super) enum PortTarget {
     /// To a socket with this interception mode and port number.
     Socket(Intake, u16),
     /// Nowhere: the port's service has no instance.
     Vacant,
 }
 
-impl Opener {
+impl SocketOpener {
     pub(super) fn new(bind: IpAddr, gossip_port: u16) -> Self {
         Self {
             bind,
             steering: SteeringState::Unneeded,
             redirects: Redirects::new(bind, gossip_port),
-            has_announced: false,
+            has_synced_kernel: false,
         }
     }
 
     /// Returns the interception mode for a port; `None` if it gets no socket.
-    pub(super) fn intake(&mut self, placement: Placement) -> Option<Intake> {
+    pub(super) fn interception_mode(&mut self, placement: PortPlacement) -> Option<Intake> {
         match placement.preferred() {
             Some(Intake::Steered) if self.steering().is_none() => placement.fallback(),
             preferred => preferred,
         }
     }
 
-    /// Opens a socket. A redirected one gets its clients with the next [`Self::announce`].
+    /// Opens a socket. A redirected one gets its clients with the next [`Self::sync_kernel`].
     pub(super) fn open(
         &mut self,
         port: PortKey,
@@ -107,7 +107,7 @@ impl Opener {
 
     /// Configures steering and redirects for all ports at once: a commit for each would take
     /// seconds for a range of ports.
-    pub(super) fn announce(&mut self, ports: &[(PortKey, Placement, Receiver)]) {
+    pub(super) fn sync_kernel(&mut self, ports: &[(PortKey, PortPlacement, PortTarget)]) {
         let mut targets = BTreeMap::new();
         let (mut steered, mut refused) = (BTreeSet::new(), BTreeSet::new());
         let mut needs_table = false;
@@ -115,24 +115,24 @@ impl Opener {
             let target = match receiver {
                 // Redirecting the port to itself keeps Docker's DNAT for a published port from
                 // taking the connections.
-                Receiver::Socket(Intake::Steered, _) => {
+                PortTarget::Socket(Intake::Steered, _) => {
                     steered.insert(port.1);
                     port.1
                 }
-                Receiver::Socket(Intake::Redirected, number) => {
+                PortTarget::Socket(Intake::Redirected, number) => {
                     needs_table = true;
                     number
                 }
                 // UDP senders may still have a NAT entry from an earlier redirect.
-                Receiver::Socket(Intake::Direct, number) if port.0 == Protocol::Udp => number,
-                Receiver::Socket(Intake::Direct, _) => continue,
-                Receiver::Vacant => match self.intake(placement) {
+                PortTarget::Socket(Intake::Direct, number) if port.0 == Protocol::Udp => number,
+                PortTarget::Socket(Intake::Direct, _) => continue,
+                PortTarget::Vacant => match self.interception_mode(placement) {
                     Some(Intake::Steered) => {
                         steered.insert(port.1);
                         refused.insert(port.1);
                         port.1
                     }
-                    Some(Intake::Redirected) => NOWHERE,
+                    Some(Intake::Redirected) => REFUSING_PORT,
                     Some(Intake::Direct) | None => continue,
                 },
             };
@@ -146,7 +146,7 @@ impl Opener {
             }
         }
         self.redirects.set(targets, steered, needs_table);
-        self.has_announced = true;
+        self.has_synced_kernel = true;
     }
 
     /// Repairs steering and redirects after changes by other processes.
@@ -154,7 +154,7 @@ impl Opener {
         if let SteeringState::Attached(steering) = &mut self.steering {
             steering.mark();
         }
-        if self.has_announced {
+        if self.has_synced_kernel {
             self.redirects.check();
         }
     }
@@ -208,20 +208,23 @@ mod tests {
 
     #[test]
     fn port_that_cannot_be_steered_gets_its_fallback() {
-        let mut opener = Opener::new([127, 0, 0, 1].into(), 0);
+        let mut opener = SocketOpener::new([127, 0, 0, 1].into(), 0);
         opener.end_steering();
         for (placement, expected) in [
-            (Placement::default(), Some(Intake::Direct)),
-            (Placement::builtin(Intake::Direct), Some(Intake::Direct)),
+            (PortPlacement::default(), Some(Intake::Direct)),
+            (PortPlacement::builtin(Intake::Direct), Some(Intake::Direct)),
             (
-                Placement::builtin(Intake::Redirected),
+                PortPlacement::builtin(Intake::Redirected),
                 Some(Intake::Redirected),
             ),
-            (Placement::Unserved, None),
-            (Placement::External, None),
+            (PortPlacement::Unserved, None),
+            (PortPlacement::External, None),
         ] {
-            assert_eq!(opener.intake(placement), expected);
-            assert_eq!(opener.intake(placement.with_steering()), expected);
+            assert_eq!(opener.interception_mode(placement), expected);
+            assert_eq!(
+                opener.interception_mode(placement.with_steering()),
+                expected
+            );
         }
     }
 }

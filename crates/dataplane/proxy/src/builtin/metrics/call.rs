@@ -92,7 +92,7 @@ impl<'a> Call<'a> {
     }
 
     /// Records the head of a response, an endpoint's or the proxy's own.
-    pub(in crate::builtin) fn answer(&mut self, status: u16, now: Instant) {
+    pub(in crate::builtin) fn record_response(&mut self, status: u16, now: Instant) {
         self.end_wait(now);
         if status >= 500 {
             self.fail();

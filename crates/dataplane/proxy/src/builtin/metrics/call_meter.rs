@@ -16,7 +16,7 @@ use crate::{
 
 /// The instance that currently has an endpoint's address, with its meter.
 #[derive(Debug)]
-pub(in crate::builtin) struct Holder {
+pub(in crate::builtin) struct CurrentInstance {
     pub(in crate::builtin) name: InstanceName,
     /// Allocated by the first call.
     pub(in crate::builtin) meter: Option<Arc<Meter>>,

@@ -8,7 +8,7 @@ use crate::calls::Calls;
 
 /// Counts the refused connections of one stand-in.
 #[derive(Debug)]
-pub(in crate::builtin) struct Refusals {
+pub(in crate::builtin) struct RefusedConnections {
     service: String,
     /// Path of the SNMP counters of the stand-in's network namespace. An open file would keep the
     /// namespace alive.
@@ -19,10 +19,10 @@ pub(in crate::builtin) struct Refusals {
     count: u64,
 }
 
-impl Refusals {
+impl RefusedConnections {
     /// Creates the counter for a stand-in's process. Returns `None` unless the process is visible
     /// and has its own network namespace.
-    pub(in crate::builtin) fn of_process(process: i32, service: &str) -> Option<Self> {
+    pub(in crate::builtin) fn for_process(process: i32, service: &str) -> Option<Self> {
         let path = PathBuf::from(format!("/proc/{process}/net/snmp"));
         let own = fs::metadata("/proc/self/net/snmp").ok()?;
         (fs::metadata(&path).ok()?.ino() != own.ino()).then(|| Self::new(path, service))
@@ -43,7 +43,7 @@ impl Refusals {
             self.update();
             self.resets = None;
         } else if self.resets.is_none() {
-            self.resets = self.read();
+            self.resets = self.read_resets();
         }
     }
 
@@ -61,7 +61,7 @@ impl Refusals {
 
     fn update(&mut self) {
         if let Some(before) = self.resets
-            && let Some(resets) = self.read()
+            && let Some(resets) = self.read_resets()
         {
             self.count += resets.saturating_sub(before);
             self.resets = Some(resets);
@@ -70,7 +70,7 @@ impl Refusals {
 
     /// Reads `OutRsts`. The TCP counters are a line of names followed by a line of values, and
     /// include IPv6.
-    fn read(&self) -> Option<u64> {
+    fn read_resets(&self) -> Option<u64> {
         let text = fs::read_to_string(&self.path).ok()?;
         let mut lines = text.lines().filter(|line| line.starts_with("Tcp:"));
         let column = lines
@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn resets_count_once_and_only_while_all_clients_are_refused() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let mut refusals = Refusals::new(file.path().to_owned(), "shop/db");
+        let mut refusals = RefusedConnections::new(file.path().to_owned(), "shop/db");
         for (resets, is_refusing, errors) in [
             (5, false, None),
             (7, true, None),
@@ -108,6 +108,8 @@ mod tests {
 
     #[test]
     fn network_of_the_host_is_not_counted() {
-        assert!(Refusals::of_process(std::process::id().cast_signed(), "shop/db").is_none());
+        assert!(
+            RefusedConnections::for_process(std::process::id().cast_signed(), "shop/db").is_none()
+        );
     }
 }

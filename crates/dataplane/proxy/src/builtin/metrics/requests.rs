@@ -28,7 +28,7 @@ impl RequestMetrics {
     }
 
     /// Records a request without a response.
-    pub(in crate::builtin) fn failed(&self) {
+    pub(in crate::builtin) fn record_failure(&self) {
         self.failed.fetch_add(1, Relaxed);
     }
 
@@ -53,7 +53,7 @@ mod tests {
         figures.record_response(200, Duration::from_micros(500));
         figures.record_response(204, Duration::from_micros(501));
         figures.record_response(503, Duration::from_secs(60));
-        figures.failed();
+        figures.record_failure();
         let status = figures.status();
         assert_eq!(status.by_class, [0, 2, 0, 0, 1]);
         assert_eq!(status.failed, 1);

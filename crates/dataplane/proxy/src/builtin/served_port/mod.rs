@@ -25,23 +25,23 @@ use self::observed_protocol::ObservedProtocol;
 use super::{
     EndpointStatus, PortStatus,
     balance::{
-        EndpointPool, Identity, SelectedEndpoint,
+        EndpointPool, InstanceIdentity, SelectedEndpoint,
         affinity::{Affinity, Stickiness},
     },
-    client_wait::Outlook,
+    client_wait::InstanceAvailability,
     metrics::port_counters::{GENERATED_STATUSES, PortCounters},
 };
-use crate::{calls::InstanceName, client_acl::Gate, is_listener, lock};
+use crate::{calls::InstanceName, client_acl::PortGate, is_listener, lock};
 
 /// ServicePort with its current route and its counters.
 #[derive(Debug)]
 pub(super) struct ServedPort {
     pub(super) address: SocketAddr,
     pub(super) pool: EndpointPool,
-    pub(super) gate: Gate,
+    pub(super) gate: PortGate,
     pub(super) counts: PortCounters,
     pub(super) protocol: ObservedProtocol,
-    pub(super) outlook_tx: watch::Sender<Outlook>,
+    pub(super) availability_tx: watch::Sender<InstanceAvailability>,
     owner: Mutex<RouteInfo>,
     /// Whether the route has sticky sessions. Lets requests on other routes skip the lock on
     /// `owner`.
@@ -62,7 +62,7 @@ struct RouteInfo {
     mode: ProxyMode,
     stickiness: Option<Arc<Stickiness>>,
     /// Endpoints that are ignored because they point back at this listener.
-    own: BTreeSet<SocketAddr>,
+    self_endpoints: BTreeSet<SocketAddr>,
     /// When the port lost its route; `None` while it has one.
     vacant: Option<Instant>,
 }
@@ -72,10 +72,10 @@ impl ServedPort {
         Self {
             address,
             pool: EndpointPool::default(),
-            gate: Gate::default(),
+            gate: PortGate::default(),
             counts: PortCounters::default(),
             protocol: ObservedProtocol::default(),
-            outlook_tx: watch::Sender::default(),
+            availability_tx: watch::Sender::default(),
             owner: Mutex::default(),
             is_sticky: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
@@ -97,12 +97,13 @@ impl ServedPort {
     pub(super) fn retire(&self) {
         self.set_closed(true);
         self.pool.retire();
-        self.outlook_tx.send_replace(Outlook::None);
+        self.availability_tx
+            .send_replace(InstanceAvailability::None);
     }
 
     /// Logs that a response of `endpoint` is not relayed.
     pub(super) fn log_rejected_response(&self, endpoint: Destination, reason: impl Display) {
-        if lock(&self.rejected_responses).begins(Instant::now()) {
+        if lock(&self.rejected_responses).record_failure(Instant::now()) {
             tracing::warn!(
                 service = self.service(), port = self.address.port(), %endpoint,
                 "a response is not forwarded: {reason}"
@@ -112,7 +113,7 @@ impl ServedPort {
 
     /// Logs that an upload makes no progress after `endpoint` has accepted it.
     pub(super) fn log_stalled_upload(&self, endpoint: Destination) {
-        if lock(&self.stalled_uploads).begins(Instant::now()) {
+        if lock(&self.stalled_uploads).record_failure(Instant::now()) {
             tracing::warn!(
                 service = self.service(), port = self.address.port(), %endpoint,
                 remedy = "an instance that does not read the request body has to close the connection after its response",
@@ -123,7 +124,7 @@ impl ServedPort {
 
     /// Logs that `endpoint` has closed the connection during an upload that it had accepted.
     pub(super) fn log_incomplete_upload(&self, endpoint: Destination) {
-        if lock(&self.incomplete_uploads).begins(Instant::now()) {
+        if lock(&self.incomplete_uploads).record_failure(Instant::now()) {
             tracing::warn!(
                 service = self.service(), port = self.address.port(), %endpoint,
                 "an instance has accepted an upload but closed the connection before its end; the client may have seen a success"
@@ -133,7 +134,7 @@ impl ServedPort {
 
     /// Applies `route` to new connections. Instances that share an address are one endpoint, with the largest of
     /// their weights.
-    pub(super) fn follow(&self, route: &Route) {
+    pub(super) fn apply_route(&self, route: &Route) {
         let (mut own, mut weights) = (BTreeSet::new(), BTreeMap::<_, u8>::new());
         // Several containers can have one address: if they share a network namespace, or if one has
         // replaced the other.
@@ -179,30 +180,30 @@ impl ServedPort {
             let token = balancing.map(|_| endpoint.token());
             // Prefer the instance's own close signal, which also fires when the home moves.
             let own = token.filter(|_| balancing.is_some_and(|balancing| balancing.closes));
-            Identity {
+            InstanceIdentity {
                 token: token.unwrap_or(0),
                 close_key: own.or_else(|| route.home_token(endpoint)),
                 is_sticky_only: sticky_only.contains(&destination),
             }
         };
-        self.gate.follow(route.is_private, || {
-            self.pool.replace_identified(&weights, &identity);
+        self.gate.apply_route(route.is_private, || {
+            self.pool.replace_with_identities(&weights, &identity);
         });
         let has_roles = balancing.is_some_and(routes::Balancing::has_roles);
         for upstream in self.pool.upstreams() {
             if let Some(endpoint) = holders.get(&upstream.destination) {
-                upstream.set_holder(InstanceName::of(route, endpoint));
+                upstream.set_instance(InstanceName::from_endpoint(route, endpoint));
                 let mut silent = route.silent.iter();
                 // No client waits for a container of this host.
                 let has_roles = has_roles && upstream.destination.residence.is_none();
                 let is_silent = silent.any(|other| other.hostname == endpoint.hostname);
                 upstream
                     .silence
-                    .declare(is_silent, has_roles, Instant::now());
+                    .apply_route_state(is_silent, has_roles, Instant::now());
             }
         }
         let mut owner = lock(&self.owner);
-        if let Some(endpoint) = own.difference(&owner.own).next() {
+        if let Some(endpoint) = own.difference(&owner.self_endpoints).next() {
             tracing::warn!(
                 service = route.service, port = self.address.port(), %endpoint,
                 remedy = "announce the real port of the instance", "an instance announces the proxy's own address; ignoring it"
@@ -217,7 +218,7 @@ impl ServedPort {
             stickiness: sticky.map(|kind| Arc::new(Stickiness::new(kind, &route.service))),
             service: route.service.clone(),
             mode: route.mode,
-            own,
+            self_endpoints: own,
             vacant: None,
         };
     }
@@ -304,7 +305,7 @@ impl ServedPort {
             retries_total: counts.retries.load(Relaxed),
             own_answers: GENERATED_STATUSES
                 .iter()
-                .zip(&counts.own_answers)
+                .zip(&counts.generated_responses)
                 .map(|(code, count)| (*code, count.load(Relaxed)))
                 .filter(|(_, count)| *count > 0)
                 .collect(),

@@ -24,7 +24,7 @@ use tokio_util::{
 };
 
 use self::services::StandInServices;
-use super::{StandInsStatus, proxy_state::Shared, served_port::ServedPort};
+use super::{StandInsStatus, proxy_state::ProxyState, served_port::ServedPort};
 
 /// Maximum number of connected stand-ins. Further ones are closed, and try again.
 const STAND_INS_MAX: usize = 4096;
@@ -34,12 +34,12 @@ const STAND_INS_MAX: usize = 4096;
 pub(super) struct StandIns {
     /// Directory of the socket; `None` for an agent without a state directory.
     directory: Option<PathBuf>,
-    entrance: Entrance,
-    sessions: Sessions,
+    socket_state: SocketState,
+    sessions: StandInSessions,
 }
 
 #[derive(Debug)]
-enum Entrance {
+enum SocketState {
     /// Not open yet: without routes, the proxy would treat every service as absent.
     Awaited,
     Open(#[expect(dead_code, reason = "it ends the task")] AbortOnDropHandle<()>),
@@ -47,19 +47,19 @@ enum Entrance {
 }
 
 #[derive(Debug, Clone)]
-struct Sessions {
+struct StandInSessions {
     services: Arc<StandInServices>,
-    shared: Arc<Shared>,
+    shared: Arc<ProxyState>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
 
 impl StandIns {
-    pub(super) fn new(directory: Option<PathBuf>, shared: Arc<Shared>) -> Self {
+    pub(super) fn new(directory: Option<PathBuf>, shared: Arc<ProxyState>) -> Self {
         Self {
             directory,
-            entrance: Entrance::Awaited,
-            sessions: Sessions {
+            socket_state: SocketState::Awaited,
+            sessions: StandInSessions {
                 services: Arc::default(),
                 shared,
                 tasks: TaskTracker::new(),
@@ -70,24 +70,24 @@ impl StandIns {
 
     /// Applies the routes. No later connection or request uses the previous ones.
     pub(super) fn follow(&mut self, routes: &Routes) {
-        self.sessions.services.follow_scrapes(&routes.scrapes);
-        self.sessions.services.follow(&routes.named);
+        self.sessions.services.apply_scrape_targets(&routes.scrapes);
+        self.sessions.services.apply_routes(&routes.named);
         // Routes inherited from the previous proxy are numbered 0, but may still list services.
         let are_known = routes.number > 0 || !routes.named.is_empty();
-        if are_known && matches!(self.entrance, Entrance::Awaited) {
+        if are_known && matches!(self.socket_state, SocketState::Awaited) {
             self.open();
         }
     }
 
     /// Opens the socket again after a failure, or after another program has removed it.
     pub(super) fn check(&mut self) {
-        let is_due = match self.entrance {
-            Entrance::Awaited => false,
-            Entrance::Open(_) => self
+        let is_due = match self.socket_state {
+            SocketState::Awaited => false,
+            SocketState::Open(_) => self
                 .directory
                 .iter()
                 .any(|directory| !directory.join(SOCKET_NAME).exists()),
-            Entrance::Failed(_) => true,
+            SocketState::Failed(_) => true,
         };
         if is_due && self.sessions.services.has_routes() {
             self.open();
@@ -98,11 +98,11 @@ impl StandIns {
         let Some(directory) = &self.directory else {
             return;
         };
-        self.entrance = match stand_in::listen(directory) {
-            Ok(listener) => Entrance::Open(AbortOnDropHandle::new(sys::task::spawn(
+        self.socket_state = match stand_in::listen(directory) {
+            Ok(listener) => SocketState::Open(AbortOnDropHandle::new(sys::task::spawn(
                 self.sessions.clone().accept(listener),
             ))),
-            Err(error) => Entrance::Failed(format!("{}: {error}", directory.display())),
+            Err(error) => SocketState::Failed(format!("{}: {error}", directory.display())),
         };
     }
 
@@ -119,8 +119,8 @@ impl StandIns {
         let services = &self.sessions.services;
         StandInsStatus {
             services: services.status(now),
-            failure: match &self.entrance {
-                Entrance::Failed(reason) if services.has_routes() => Some(reason.clone()),
+            failure: match &self.socket_state {
+                SocketState::Failed(reason) if services.has_routes() => Some(reason.clone()),
                 _ => None,
             },
         }
@@ -128,14 +128,14 @@ impl StandIns {
 
     /// Leaves new clients to the next proxy. Open connections go on.
     pub(super) async fn close(&mut self) {
-        self.entrance = Entrance::Awaited;
+        self.socket_state = SocketState::Awaited;
         self.sessions.stop.cancel();
         self.sessions.tasks.close();
         self.sessions.tasks.wait().await;
     }
 }
 
-impl Sessions {
+impl StandInSessions {
     async fn accept(self, listener: UnixListener) {
         loop {
             match listener.accept().await {

@@ -22,7 +22,7 @@ use tokio::{
 
 use crate::builtin::{
     link::{Link, Socket},
-    proxy_state::{Shared, wait_for_turn},
+    proxy_state::{ProxyState, acquire_client_permit},
     tcp::connection::connect_directly,
     upstream::Upstream,
 };
@@ -40,12 +40,12 @@ const SCRAPE_TIME_MAX: Duration = Duration::from_secs(120);
 pub(super) struct ScrapeServer {
     pub(super) service: String,
     pub(super) targets_rx: watch::Receiver<Arc<ScrapeTargets>>,
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<ProxyState>,
 }
 
 /// What to do with the bytes of a request head received so far.
 #[derive(Debug, PartialEq, Eq)]
-enum Step<'a> {
+enum ScrapeAction<'a> {
     /// More bytes are needed.
     Read,
     /// Status line and body of a response of the proxy.
@@ -63,7 +63,7 @@ impl ScrapeServer {
                 server.shared.wait_for_descriptor().await;
                 continue;
             };
-            let permit = wait_for_turn(address, &server.shared).await;
+            let permit = acquire_client_permit(address, &server.shared).await;
             let own = server.clone();
             sys::task::spawn_tracked(&server.shared.connections, async move {
                 let served = tokio::select! {
@@ -90,12 +90,12 @@ impl ScrapeServer {
             let targets = self.targets_rx.borrow().get(&self.service).cloned();
             let targets = targets.unwrap_or_default();
             match decide(&buffer[..length], &self.service, &targets) {
-                Step::Read => {}
-                Step::Respond(status, body) => break (status, body),
-                Step::Forward(target, request) => match self.connect(target).await {
+                ScrapeAction::Read => {}
+                ScrapeAction::Respond(status, body) => break (status, body),
+                ScrapeAction::Forward(target, request) => match self.connect(target).await {
                     Ok(instance) => return relay(client, &instance, &request, &mut buffer).await,
                     Err(error) => {
-                        let text = format!("cannot reach {}: {error}\n", key(target));
+                        let text = format!("cannot reach {}: {error}\n", target_name(target));
                         break ("503 Service Unavailable", text);
                     }
                 },
@@ -160,7 +160,7 @@ async fn relay(
 }
 
 /// Name of a target among those of its service, such as `web-01/540612366b7d:8000`.
-fn key(target: &ScrapeTarget) -> String {
+fn target_name(target: &ScrapeTarget) -> String {
     format!("{}/{}:{}", target.hostname, target.id, target.port)
 }
 
@@ -171,13 +171,13 @@ fn token(target: &ScrapeTarget) -> String {
 }
 
 /// Parses the bytes that a client has sent so far, and decides how to handle the request.
-fn decide<'a>(bytes: &[u8], service: &str, targets: &'a [ScrapeTarget]) -> Step<'a> {
-    let refuse = |status, text: &str| Step::Respond(status, format!("{text}\n"));
+fn decide<'a>(bytes: &[u8], service: &str, targets: &'a [ScrapeTarget]) -> ScrapeAction<'a> {
+    let refuse = |status, text: &str| ScrapeAction::Respond(status, format!("{text}\n"));
     let mut fields = [httparse::EMPTY_HEADER; FIELDS_MAX];
     let mut request = httparse::Request::new(&mut fields);
     match request.parse(bytes) {
         Ok(httparse::Status::Complete(_)) => {}
-        Ok(httparse::Status::Partial) if bytes.len() < HEAD_BYTES_MAX => return Step::Read,
+        Ok(httparse::Status::Partial) if bytes.len() < HEAD_BYTES_MAX => return ScrapeAction::Read,
         _ => return refuse("400 Bad Request", "expected a short request in HTTP/1"),
     }
     let field = |name: &str| {
@@ -201,7 +201,7 @@ fn decide<'a>(bytes: &[u8], service: &str, targets: &'a [ScrapeTarget]) -> Step<
             parameter("port").map(|port| port.parse()).transpose(),
         ) {
             ("/targets", Some(address), Ok(port)) => {
-                Step::Respond("200 OK", list(service, targets, address, port))
+                ScrapeAction::Respond("200 OK", targets_json(service, targets, address, port))
             }
             ("/targets", ..) => refuse(
                 "400 Bad Request",
@@ -235,11 +235,16 @@ fn decide<'a>(bytes: &[u8], service: &str, targets: &'a [ScrapeTarget]) -> Step<
         }
     }
     head.extend_from_slice(b"\r\n");
-    Step::Forward(target, head)
+    ScrapeAction::Forward(target, head)
 }
 
 /// Returns the JSON body for service discovery, with the targets of one `port` or of all ports.
-fn list(service: &str, targets: &[ScrapeTarget], address: &str, port: Option<u16>) -> String {
+fn targets_json(
+    service: &str,
+    targets: &[ScrapeTarget],
+    address: &str,
+    port: Option<u16>,
+) -> String {
     let (project, service) = service.rsplit_once('/').unwrap_or(("", service));
     let quoted = |text: &str| Value::from(text).to_string();
     let (address, project, service) = (quoted(address), quoted(project), quoted(service));
@@ -249,7 +254,7 @@ fn list(service: &str, targets: &[ScrapeTarget], address: &str, port: Option<u16
         .filter(|target| port.is_none_or(|port| port == target.port))
     {
         let (host, version) = (quoted(&target.hostname), quoted(&target.version));
-        let (key, token) = (quoted(&key(target)), token(target));
+        let (key, token) = (quoted(&target_name(target)), token(target));
         groups.push(format!(
             r#"{{"targets":[{address}],"labels":{{"instance":{key},"project":{project},"service":{service},"host":{host},"version":{version},"__param_{PARAMETER}":"{token}"}}}}"#
         ));
@@ -273,7 +278,7 @@ mod tests {
     fn targets_of_a_port_have_the_address_of_the_request() {
         let targets = targets();
         let request = b"GET /targets?port=9100 HTTP/1.1\r\nHost: api:27777\r\n\r\n";
-        let Step::Respond("200 OK", body) = decide(request, "shop/api", &targets) else {
+        let ScrapeAction::Respond("200 OK", body) = decide(request, "shop/api", &targets) else {
             panic!("no list");
         };
         let labels = json!({
@@ -297,7 +302,7 @@ mod tests {
         let expected = b"GET /m?x=1&y HTTP/1.1\r\nconnection: close\r\nAuthorization: a\r\n\r\n";
         assert_eq!(
             decide(request.as_bytes(), "shop/api", &targets),
-            Step::Forward(&targets[1], expected.to_vec())
+            ScrapeAction::Forward(&targets[1], expected.to_vec())
         );
     }
 
@@ -328,9 +333,12 @@ mod tests {
         ] {
             let step = decide(request.as_bytes(), "shop/api", &targets);
             let is_refused =
-                matches!(step, Step::Respond(status, _) if status.starts_with(expected));
+                matches!(step, ScrapeAction::Respond(status, _) if status.starts_with(expected));
             assert!(is_refused, "{request}: {step:?}");
         }
-        assert_eq!(decide(b"GET /targ", "shop/api", &targets), Step::Read);
+        assert_eq!(
+            decide(b"GET /targ", "shop/api", &targets),
+            ScrapeAction::Read
+        );
     }
 }

@@ -45,7 +45,7 @@ pub(super) struct Registration {
 }
 
 impl StandInServices {
-    pub(super) fn follow(&self, routes: &Arc<NamedServices>) {
+    pub(super) fn apply_routes(&self, routes: &Arc<NamedServices>) {
         let by_name = lock(&self.by_name);
         let before = self.routes_tx.borrow().clone();
         if before == *routes {
@@ -54,14 +54,14 @@ impl StandInServices {
         for (name, service) in by_name.iter() {
             if before.get(name) != routes.get(name) {
                 for (key, port) in &service.ports {
-                    apply(routes, name, *key, port);
+                    apply_route(routes, name, *key, port);
                 }
             }
         }
         self.routes_tx.send_replace(routes.clone());
     }
 
-    pub(super) fn follow_scrapes(&self, scrapes: &Arc<ScrapeTargets>) {
+    pub(super) fn apply_scrape_targets(&self, scrapes: &Arc<ScrapeTargets>) {
         if *self.scrapes_tx.borrow() != *scrapes {
             self.scrapes_tx.send_replace(scrapes.clone());
         }
@@ -168,7 +168,7 @@ impl Registration {
         // The socket is in another network namespace. With the unspecified address, the port would
         // mistake connections to this host for loops.
         let port = Arc::new(ServedPort::new((Ipv4Addr::LOCALHOST, key.1).into()));
-        apply(&self.routes_rx.borrow(), &self.name, key, &port);
+        apply_route(&self.routes_rx.borrow(), &self.name, key, &port);
         ports.push((key, port.clone()));
         port
     }
@@ -191,10 +191,10 @@ impl Drop for Registration {
 }
 
 /// Gives a port its route, or one without endpoints.
-fn apply(routes: &NamedServices, name: &str, key: PortKey, port: &ServedPort) {
+fn apply_route(routes: &NamedServices, name: &str, key: PortKey, port: &ServedPort) {
     match routes.get(name).and_then(|service| service.route(key)) {
-        Some(route) => port.follow(route),
-        None => port.follow(&Route {
+        Some(route) => port.apply_route(route),
+        None => port.apply_route(&Route {
             service: name.to_owned(),
             mode: ProxyMode::Tcp,
             ..Route::default()

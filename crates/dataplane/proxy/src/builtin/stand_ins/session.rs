@@ -14,12 +14,12 @@ use std::{
 use catalog::{Protocol, ProxyMode};
 use net::linux::{
     stand_in::{
-        Message, PORTS_MAX, StandInChannel, UNWANTED, VERSION, answer_connects, ignore_connects,
+        Message, NOT_REQUESTED, PORTS_MAX, StandInChannel, VERSION, accept_syns, drop_syns,
     },
     unix_socket::is_trusted,
 };
 use routes::{Availability, NamedService, NamedServices, PortKey, scrape_port};
-use sys::task::until;
+use sys::task::sleep_until_some;
 use tokio::time::{Instant, timeout};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
@@ -28,10 +28,10 @@ use super::{
     services::{Registration, StandInServices},
 };
 use crate::builtin::{
-    client_wait::{ACCEPT_WAIT_MAX, Outlook},
-    listen::listener::{self, Listener, OpenSocket, Tether},
-    metrics::refusals::Refusals,
-    proxy_state::Shared,
+    client_wait::{ACCEPT_WAIT_MAX, InstanceAvailability},
+    listen::listener::{self, ConnectionGroup, Listener, OpenSocket},
+    metrics::refusals::RefusedConnections,
+    proxy_state::ProxyState,
     served_port::ServedPort,
     udp::{IDLE_TIMEOUT_SINGLE, ServiceSocket},
 };
@@ -39,25 +39,25 @@ use crate::builtin::{
 /// Time for a stand-in to say hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Grace period for open connections when their stand-in stops.
-const LAST_RESPONSES: Duration = Duration::from_secs(1);
+const STOP_GRACE: Duration = Duration::from_secs(1);
 
 struct StandInSession {
     channel: StandInChannel,
     service: Registration,
-    shared: Arc<Shared>,
+    shared: Arc<ProxyState>,
     /// Whether the stand-in can close ports on request: see [`Message::Hello`].
     can_close: bool,
-    ports: Vec<LentPort>,
+    ports: Vec<StandInPort>,
     /// The scrape port, which has a server once it is open.
     scrape_port: PortKey,
     scrape_server: Option<AbortOnDropHandle<()>>,
     /// Announced ports that the stand-in could not open.
     failed: Vec<PortKey>,
-    tether: Tether,
+    tether: ConnectionGroup,
 }
 
 /// An open port of a stand-in.
-struct LentPort {
+struct StandInPort {
     key: PortKey,
     served: Arc<ServedPort>,
     listener: Listener,
@@ -68,7 +68,7 @@ struct LentPort {
 }
 
 /// Contents of the hello message of an accepted stand-in.
-struct Greeting {
+struct StandInHello {
     service: String,
     ports: Vec<PortKey>,
     can_close: bool,
@@ -79,17 +79,17 @@ struct Greeting {
 pub(super) async fn serve(
     channel: StandInChannel,
     services: Arc<StandInServices>,
-    shared: Arc<Shared>,
+    shared: Arc<ProxyState>,
     stop: CancellationToken,
 ) {
-    let hello = stop.run_until_cancelled(timeout(HELLO_TIMEOUT, greet(&channel)));
+    let hello = stop.run_until_cancelled(timeout(HELLO_TIMEOUT, receive_hello(&channel)));
     let Some(Ok(Some(greeting))) = hello.await else {
         return;
     };
     let service = services.register(greeting.service, greeting.partners);
     let mut session = StandInSession {
         channel,
-        tether: Tether::new(service.interruption.clone()),
+        tether: ConnectionGroup::new(service.interruption.clone()),
         service,
         shared,
         can_close: greeting.can_close,
@@ -112,9 +112,9 @@ pub(super) async fn serve(
             // connections. Here they may run through another stand-in of the service, so close
             // those too. A normal stop leaves them alone, since it is part of every move.
             session.service.interruption.notify_waiters();
-            session.tether.cut_after(Duration::ZERO).await;
+            session.tether.close_after(Duration::ZERO).await;
         } else {
-            session.tether.cut_after(LAST_RESPONSES).await;
+            session.tether.close_after(STOP_GRACE).await;
         }
     }
     for port in &mut session.ports {
@@ -133,13 +133,13 @@ pub(super) async fn serve(
             let (channel, tether) = (session.channel, session.tether);
             sys::task::spawn(async move {
                 channel.finish().await;
-                tether.cut_after(Duration::ZERO).await;
+                tether.close_after(Duration::ZERO).await;
             });
         }
     }
 }
 
-async fn greet(channel: &StandInChannel) -> Option<Greeting> {
+async fn receive_hello(channel: &StandInChannel) -> Option<StandInHello> {
     let (
         Message::Hello {
             version,
@@ -159,7 +159,7 @@ async fn greet(channel: &StandInChannel) -> Option<Greeting> {
     } else if version != VERSION {
         format!("its messages have version {version}, expected {VERSION}; deploy the project again")
     } else {
-        return Some(Greeting {
+        return Some(StandInHello {
             service,
             ports,
             can_close,
@@ -175,11 +175,11 @@ impl StandInSession {
     async fn follow(&mut self, open_ports: &[PortKey]) -> io::Result<()> {
         self.choose_scrape_port().await?;
         for port in open_ports {
-            self.request(*port).await?;
+            self.request_socket(*port).await?;
         }
         let process = self.channel.0.peer_cred().ok().and_then(|peer| peer.pid());
-        let refusals =
-            process.and_then(|process| Refusals::of_process(process, &self.service.name));
+        let refusals = process
+            .and_then(|process| RefusedConnections::for_process(process, &self.service.name));
         let refusals = refusals.map(|refusals| self.shared.meters.add_refusals(refusals));
         let mut reported = None;
         let mut wait_end = None;
@@ -191,22 +191,22 @@ impl StandInSession {
                 .retain(|port| service.route(*port).is_some() || *port == self.scrape_port);
             for (port, _) in &service.ports {
                 if port.0 == Protocol::Udp || service.serves(*port) {
-                    self.request(*port).await?;
+                    self.request_socket(*port).await?;
                 }
             }
             // Open the scrape port only once there are targets, since the service may turn out to
             // use its number. It then stays open, even to serve an empty list.
             if has_targets {
-                self.request(self.scrape_port).await?;
+                self.request_socket(self.scrape_port).await?;
             }
             let now = Instant::now();
             for port in &mut self.ports {
-                port.follow(&service, now).await;
+                port.apply_availability(&service, now).await;
             }
             if self.can_close {
                 self.close_unserved(&service, &routes, now).await?;
                 // Only a stand-in with `can_close` undoes this when its proxy exits.
-                self.ports.iter_mut().for_each(LentPort::delay_connects);
+                self.ports.iter_mut().for_each(StandInPort::delay_connects);
             }
             if let Some(refusals) = &refusals {
                 crate::lock(refusals).set_refusing(self.fails_all_clients(&service, &routes));
@@ -221,14 +221,14 @@ impl StandInSession {
             if let Some(verdict) = verdict.filter(|verdict| reported.as_ref() != Some(verdict)) {
                 self.channel.send(&verdict, None).await?;
                 reported = Some(verdict);
-                self.shared.news.notify_one();
+                self.shared.status_changed.notify_one();
             }
             let ends = self.ports.iter().filter_map(|port| port.wait_end);
             let next_end = ends.chain(wait_end).filter(|end| *end > now).min();
             tokio::select! {
                 _ = self.service.routes_rx.changed() => {}
                 _ = self.service.scrapes_rx.changed() => {}
-                () = until(next_end) => {}
+                () = sleep_until_some(next_end) => {}
                 received = self.channel.receive() => drop(received?),
             }
         }
@@ -299,7 +299,7 @@ impl StandInSession {
         routes: &NamedServices,
         now: Instant,
     ) -> io::Result<()> {
-        let is_due = |port: &LentPort| {
+        let is_due = |port: &StandInPort| {
             let stays = service
                 .route(port.key)
                 .is_some_and(|route| route.mode != ProxyMode::Tcp || port.key.0 == Protocol::Udp);
@@ -313,10 +313,10 @@ impl StandInSession {
         while let Some(index) = self.ports.iter().position(is_due) {
             self.ports[index]
                 .served
-                .outlook_tx
-                .send_replace(Outlook::None);
+                .availability_tx
+                .send_replace(InstanceAvailability::None);
             self.ports[index].listener.pause().await;
-            let LentPort { key, listener, .. } = self.ports.remove(index);
+            let StandInPort { key, listener, .. } = self.ports.remove(index);
             if key.0 == Protocol::Tcp {
                 // Closing accepts the waiting clients, so that they count as failed calls.
                 listener::close([listener]).await;
@@ -330,7 +330,7 @@ impl StandInSession {
     }
 
     /// Requests the socket of a port from the stand-in, unless that was done before.
-    async fn request(&mut self, port: PortKey) -> io::Result<()> {
+    async fn request_socket(&mut self, port: PortKey) -> io::Result<()> {
         let is_known = self.failed.contains(&port)
             || self.ports.iter().any(|lent| lent.key == port)
             || (port == self.scrape_port && self.scrape_server.is_some());
@@ -353,8 +353,8 @@ impl StandInSession {
             (Message::Socket, Some(socket)) => {
                 let socket = adopt(port.0, socket).ok_or(io::ErrorKind::InvalidData)?;
                 let served = self.service.port(port);
-                let listener = Listener::of_stand_in(socket, &served, &self.shared, &self.tether);
-                self.ports.push(LentPort {
+                let listener = Listener::for_stand_in(socket, &served, &self.shared, &self.tether);
+                self.ports.push(StandInPort {
                     key: port,
                     served,
                     listener,
@@ -362,7 +362,7 @@ impl StandInSession {
                     ignores_connects: false,
                 });
             }
-            (Message::Refused(reason), _) if reason == UNWANTED => self.failed.push(port),
+            (Message::Refused(reason), _) if reason == NOT_REQUESTED => self.failed.push(port),
             (Message::Refused(reason), _) => {
                 self.failed.push(port);
                 tracing::warn!(
@@ -381,21 +381,21 @@ impl StandInSession {
     }
 }
 
-impl LentPort {
+impl StandInPort {
     /// Resumes or pauses the listener, depending on the availability of the service.
-    async fn follow(&mut self, service: &NamedService, now: Instant) {
+    async fn apply_availability(&mut self, service: &NamedService, now: Instant) {
         let is_served = service.serves(self.key);
         let is_down = !is_served && service.availability != Availability::Starting;
         self.wait_end = is_down.then(|| self.wait_end.unwrap_or(now + ACCEPT_WAIT_MAX));
         let outlook = match self.wait_end {
-            _ if is_served => Outlook::Routed,
-            Some(end) if end <= now => Outlook::None,
-            _ => Outlook::Expected,
+            _ if is_served => InstanceAvailability::Routed,
+            Some(end) if end <= now => InstanceAvailability::None,
+            _ => InstanceAvailability::Expected,
         };
-        self.served.outlook_tx.send_replace(outlook);
+        self.served.availability_tx.send_replace(outlook);
         match outlook {
-            Outlook::Expected => self.listener.pause().await,
-            Outlook::Routed | Outlook::None => self.listener.resume(),
+            InstanceAvailability::Expected => self.listener.pause().await,
+            InstanceAvailability::Routed | InstanceAvailability::None => self.listener.resume(),
         }
     }
 
@@ -406,14 +406,14 @@ impl LentPort {
             return;
         };
         match (self.listener.is_paused(), self.ignores_connects) {
-            (true, false) => match ignore_connects(socket.as_fd()) {
+            (true, false) => match drop_syns(socket.as_fd()) {
                 Ok(()) => self.ignores_connects = true,
                 Err(error) => {
                     tracing::debug!(port = self.key.1, %error, "a stand-in completes connections without an instance");
                 }
             },
             (false, true) => {
-                answer_connects(socket.as_fd());
+                accept_syns(socket.as_fd());
                 self.ignores_connects = false;
             }
             (true, true) | (false, false) => {}

@@ -10,9 +10,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use net::{namespace::tcp_socket, residence};
+use net::{address_ownership, namespace::tcp_socket};
 use routes::Destination;
-use sys::process::descriptors::is_shortage;
+use sys::process::descriptors::is_exhaustion;
 use tokio::{
     net::{TcpSocket, TcpStream},
     sync::OwnedSemaphorePermit,
@@ -22,19 +22,19 @@ use super::copy;
 use crate::{
     builtin::{
         balance::SelectedEndpoint,
-        client_wait::{ClientWait, Failure},
+        client_wait::{ClientWait, RetryableFailure},
         link::{Link, Socket},
         metrics::{call::Call, call_meter::Meter},
-        proxy_state::{SHORTAGE_PAUSE, Shared},
+        proxy_state::{ProxyState, SHORTAGE_BACKOFF},
         served_port::ServedPort,
-        socket_options::{set_socket_options, within},
+        socket_options::{set_socket_options, with_io_timeout},
         upstream::{
             Upstream,
-            silence::{SLOW_CONNECT, Silence},
-            source_ports::is_taken,
+            silence::{Reachability, SLOW_CONNECT},
+            source_ports::is_port_unavailable,
         },
     },
-    client_acl::{ClientAddress, SETTING},
+    client_acl::{ClientAddress, PRIVATE_CLIENTS_SETTING},
     lock,
     lost_host_signs::is_host_unreachable,
 };
@@ -51,7 +51,7 @@ pub(in crate::builtin) struct Caller {
 impl Caller {
     /// Returns whether the client may use the endpoint that was just selected. The route may have turned private since
     /// the connection was accepted.
-    pub(in crate::builtin) fn may_proceed(self, port: &ServedPort, shared: &Shared) -> bool {
+    pub(in crate::builtin) fn may_proceed(self, port: &ServedPort, shared: &ProxyState) -> bool {
         let origin = ClientAddress {
             address: self.address,
             arrival: None,
@@ -61,8 +61,12 @@ impl Caller {
 }
 
 /// Returns whether the private route of `port` admits a client, and records the rejection if not.
-pub(in crate::builtin) fn admit(origin: ClientAddress, port: &ServedPort, shared: &Shared) -> bool {
-    if origin.is_plainly_own(port.address.ip()) {
+pub(in crate::builtin) fn admit(
+    origin: ClientAddress,
+    port: &ServedPort,
+    shared: &ProxyState,
+) -> bool {
+    if origin.is_obviously_local(port.address.ip()) {
         return true;
     }
     let host = *lock(&shared.host);
@@ -73,7 +77,7 @@ pub(in crate::builtin) fn admit(origin: ClientAddress, port: &ServedPort, shared
     if is_first {
         tracing::warn!(
             service = port.service(), port = port.address.port(), client = %origin.ip(),
-            remedy = format!("to admit it, add it to {SETTING}"),
+            remedy = format!("to admit it, add it to {PRIVATE_CLIENTS_SETTING}"),
             "a private service refuses another machine; further refusals at this port are only counted"
         );
     }
@@ -81,7 +85,7 @@ pub(in crate::builtin) fn admit(origin: ClientAddress, port: &ServedPort, shared
 }
 
 /// Failure to connect a client to any endpoint.
-pub(in crate::builtin) struct Unserved {
+pub(in crate::builtin) struct ConnectFailure {
     /// Endpoint for which the failed call counts.
     last_tried: Option<Arc<Upstream>>,
 }
@@ -93,17 +97,17 @@ pub(in crate::builtin) async fn serve_tcp(
     early: &[u8],
     port: &ServedPort,
     meter: &Meter,
-    shared: &Shared,
+    shared: &ProxyState,
 ) {
     let connecting = async {
-        let mut wait = ClientWait::of_connection();
+        let mut wait = ClientWait::for_connection();
         loop {
             let unserved = match connect(caller, &mut wait, port, shared).await {
                 Ok(connected) => return Ok(connected),
                 Err(unserved) => unserved,
             };
-            let decision = wait.decide(Failure::NoEndpoint, Instant::now());
-            if !decision.wait(&port.outlook_tx).await {
+            let decision = wait.decide(RetryableFailure::NoEndpoint, Instant::now());
+            if !decision.wait(&port.availability_tx).await {
                 return Err(unserved);
             }
         }
@@ -111,18 +115,18 @@ pub(in crate::builtin) async fn serve_tcp(
     let connected = tokio::select! {
         biased;
         connected = connecting => connected,
-        () = shared.cut_off.cancelled() => Err(Unserved { last_tried: None }),
+        () = shared.cut_off.cancelled() => Err(ConnectFailure { last_tried: None }),
     };
     let (endpoint, selected) = match connected {
         Ok(connected) => connected,
-        Err(Unserved { last_tried }) => {
+        Err(ConnectFailure { last_tried }) => {
             port.counts.unserved.fetch_add(1, Relaxed);
-            let instance = last_tried.and_then(|upstream| shared.meters.of_instance(&upstream));
+            let instance = last_tried.and_then(|upstream| shared.meters.instance_meter(&upstream));
             Call::connection(meter, instance).fail();
             return reset(client);
         }
     };
-    let call = Call::connection(meter, shared.meters.of_instance(selected.upstream()));
+    let call = Call::connection(meter, shared.meters.instance_meter(selected.upstream()));
     set_socket_options(&client, None);
     // A write error is ignored here, since the relay runs into it too.
     let _ = endpoint.socket().write(early).await;
@@ -136,11 +140,11 @@ pub(in crate::builtin) async fn relay(
     selected: &SelectedEndpoint,
     mut call: Call<'_>,
     port: &ServedPort,
-    shared: &Shared,
+    shared: &ProxyState,
 ) {
     let ended = tokio::select! {
         biased;
-        () = shared.close_signals.of_connection(selected.upstream()) => Err(io::Error::other("the instance no longer serves")),
+        () = shared.close_signals.for_connection(selected.upstream()) => Err(io::Error::other("the instance no longer serves")),
         ended = copy::copy_bidirectional(Socket::Tcp(&client), endpoint.socket(), &port.counts, selected.upstream(), Some(&mut call)) => ended,
         () = shared.cut_off.cancelled() => Err(io::Error::other("the proxy is stopping")),
     };
@@ -162,8 +166,8 @@ pub(in crate::builtin) async fn connect(
     caller: Caller,
     wait: &mut ClientWait,
     port: &ServedPort,
-    shared: &Shared,
-) -> Result<(Link, SelectedEndpoint), Unserved> {
+    shared: &ProxyState,
+) -> Result<(Link, SelectedEndpoint), ConnectFailure> {
     let limits = &shared.limits;
     let mut start = Instant::now();
     let mut tried = Vec::new();
@@ -174,7 +178,7 @@ pub(in crate::builtin) async fn connect(
     {
         // After each selection, so that no retry reaches an instance that has become private.
         if !caller.may_proceed(port, shared) {
-            return Err(Unserved { last_tried: None });
+            return Err(ConnectFailure { last_tried: None });
         }
         let is_unanswered = match dial(&selected, port, shared, None).await {
             Ok(endpoint) => return Ok((endpoint, selected)),
@@ -182,15 +186,15 @@ pub(in crate::builtin) async fn connect(
         };
         tried.push(selected.destination());
         if is_unanswered {
-            let decision = wait.decide(Failure::SilentHost(&selected), Instant::now());
-            if decision.wait(&port.outlook_tx).await {
+            let decision = wait.decide(RetryableFailure::SilentHost(&selected), Instant::now());
+            if decision.wait(&port.availability_tx).await {
                 tried.clear();
                 start = Instant::now();
             }
         }
         last_tried = Some(selected.upstream().clone());
     }
-    Err(Unserved { last_tried })
+    Err(ConnectFailure { last_tried })
 }
 
 /// Connects to one endpoint and records the result in the pool; `unheard_max` as in [`set_socket_options`].
@@ -200,7 +204,7 @@ pub(in crate::builtin) async fn connect(
 pub(in crate::builtin) async fn dial(
     selected: &SelectedEndpoint,
     port: &ServedPort,
-    shared: &Shared,
+    shared: &ProxyState,
     unheard_max: Option<Duration>,
 ) -> io::Result<Link> {
     let limits = &shared.limits;
@@ -218,7 +222,7 @@ pub(in crate::builtin) async fn dial(
             Some(tunnel) => Box::pin(shared.tunnels.open(address, tunnel.tag, connect_timeout))
                 .await
                 .map(Link::Tunnel),
-            None => within(
+            None => with_io_timeout(
                 connect_timeout,
                 connect_directly(selected.upstream(), shared),
             )
@@ -228,9 +232,9 @@ pub(in crate::builtin) async fn dial(
         };
         match attempt {
             // Without a free descriptor no other endpoint could be reached either, so wait for this one.
-            Err(error) if is_shortage(&error) && waited < limits.connect_deadline => {
+            Err(error) if is_exhaustion(&error) && waited < limits.connect_deadline => {
                 shared.wait_for_descriptor().await;
-                waited += SHORTAGE_PAUSE;
+                waited += SHORTAGE_BACKOFF;
             }
             attempt => break attempt,
         }
@@ -257,8 +261,8 @@ pub(in crate::builtin) async fn dial(
     Ok(stream)
 }
 
-fn reject_silent(silence: &Silence, now: Instant) -> io::Result<()> {
-    match silence.admits(now) {
+fn reject_silent(silence: &Reachability, now: Instant) -> io::Result<()> {
+    match silence.allows_connect(now) {
         true => Ok(()),
         false => Err(io::ErrorKind::HostUnreachable.into()),
     }
@@ -279,7 +283,7 @@ fn record_connect_failure(error: &io::Error, selected: &SelectedEndpoint, port: 
 /// Connects to an instance without a tunnel. Fails if its container has gone, whoever has the address now.
 pub(in crate::builtin) async fn connect_directly(
     instance: &Upstream,
-    shared: &Shared,
+    shared: &ProxyState,
 ) -> io::Result<TcpStream> {
     let range = shared.local_ports.range(Instant::now());
     let stream = instance
@@ -287,7 +291,8 @@ pub(in crate::builtin) async fn connect_directly(
         .connect(&range, || create_socket(instance, shared))
         .await?;
     // The container may have gone during the connect, and another one may have accepted.
-    if let Err(error) = residence::confirm(instance.destination.residence, &stream) {
+    if let Err(error) = address_ownership::verify_ownership(instance.destination.residence, &stream)
+    {
         Socket::Tcp(&stream).abort();
         return Err(error);
     }
@@ -295,22 +300,22 @@ pub(in crate::builtin) async fn connect_directly(
 }
 
 /// Creates a socket for a direct connection. Returns it with the address to connect it to.
-fn create_socket(instance: &Upstream, shared: &Shared) -> io::Result<(TcpSocket, SocketAddr)> {
+fn create_socket(instance: &Upstream, shared: &ProxyState) -> io::Result<(TcpSocket, SocketAddr)> {
     let Destination {
         address, residence, ..
     } = instance.destination;
     let (socket, address) = tcp_socket(address, shared.namespaces.get(address.ip()))?;
     // Checking before the connect avoids waiting on an unused address, and spares its next owner an
     // empty connection.
-    residence::confirm(residence, &socket)?;
-    residence::confine(residence, &socket, address);
+    address_ownership::verify_ownership(residence, &socket)?;
+    address_ownership::bind_to_bridge(residence, &socket, address);
     Ok((socket, address))
 }
 
 /// Returns whether the error has a local cause, unrelated to the endpoint: this process or host has run out of file
 /// descriptors, memory, or local ports.
 fn is_local_error(error: &io::Error) -> bool {
-    is_shortage(error) || is_taken(error)
+    is_exhaustion(error) || is_port_unavailable(error)
 }
 
 /// Rejects a connection of the proxy to itself. A socket that connects to a free port of its own host can get that

@@ -27,7 +27,7 @@ use crate::builtin::{
         port_counters::PortCounters,
     },
     socket_options::{KEEPALIVE_SHORT, set_keepalive},
-    tunnel::CALL_BYTES_MAX,
+    tunnel::SYSCALL_BYTES_MAX,
     upstream::{Upstream, wait_for_host_loss},
 };
 
@@ -37,11 +37,11 @@ const LAST_DATA_TIMEOUT: Duration = Duration::from_secs(1);
 const REACTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of bytes moved by one read and write: large enough that the system calls cost
 /// little compared to the copy, small enough for the CPU cache. A tunnel, which cannot splice, uses
-/// [`CALL_BYTES_MAX`]. There is one buffer per thread.
+/// [`SYSCALL_BYTES_MAX`]. There is one buffer per thread.
 const CHUNK_BYTES: usize = 64 * 1024;
 
 thread_local! {
-    static CHUNK: RefCell<Box<[u8]>> = RefCell::new(vec![0; CALL_BYTES_MAX].into_boxed_slice());
+    static CHUNK: RefCell<Box<[u8]>> = RefCell::new(vec![0; SYSCALL_BYTES_MAX].into_boxed_slice());
 }
 
 /// Byte counters of one direction: one of the port, one of the endpoint.
@@ -96,14 +96,14 @@ impl From<CopyError> for io::Error {
 /// Tracks how long a client may have been waiting for the endpoint: since its last bytes, unless
 /// the endpoint has sent data after them. Only one task uses it; it is atomic so that the task can
 /// move between threads.
-struct Wait {
+struct ResponseWait {
     connected: Instant,
     /// Start of the wait, in milliseconds after `connected`. Initially 0, since the endpoint may
     /// have to speak first.
     since_millis: AtomicU64,
 }
 
-impl Wait {
+impl ResponseWait {
     const NONE: u64 = u64::MAX;
 
     fn new() -> Self {
@@ -146,7 +146,7 @@ pub(in crate::builtin) async fn copy_bidirectional(
     mut call: Option<&mut Call<'_>>,
 ) -> io::Result<()> {
     let (to_endpoint, to_client) = byte_counters(counts, upstream);
-    let (is_broken, wait) = (AtomicBool::new(false), Wait::new());
+    let (is_broken, wait) = (AtomicBool::new(false), ResponseWait::new());
     let mut up = pin!(copy_one_way(client, endpoint, &is_broken, |count| {
         to_endpoint.add(count);
         wait.begin();
@@ -192,7 +192,7 @@ pub(in crate::builtin) async fn copy_bidirectional(
     let lost = tokio::select! {
         biased;
         copied = copying => return Ok(copied?),
-        lost = lose_host(endpoint, upstream) => lost,
+        lost = detect_host_loss(endpoint, upstream) => lost,
     };
     fail_if(lost.is_err(), &mut call);
     lost
@@ -206,7 +206,7 @@ fn fail_if(has_failed: bool, call: &mut Option<&mut Call<'_>>) {
 
 /// Fails once the endpoint has left the routes and its host is gone. A running host still sends
 /// ACKs, even if its agent or the instance has exited.
-async fn lose_host(endpoint: Socket<'_>, upstream: &Upstream) -> io::Result<()> {
+async fn detect_host_loss(endpoint: Socket<'_>, upstream: &Upstream) -> io::Result<()> {
     upstream.retired.cancelled().await;
     let endpoint = endpoint.tcp();
     set_keepalive(endpoint, &KEEPALIVE_SHORT);
@@ -244,7 +244,7 @@ pub(in crate::builtin) async fn copy_up_to(
 ) -> Result<(), CopyError> {
     let chunk_bytes = match (from, to) {
         (Socket::Tcp(_), Socket::Tcp(_)) => CHUNK_BYTES,
-        _ => CALL_BYTES_MAX,
+        _ => SYSCALL_BYTES_MAX,
     };
     while *left > 0 {
         let room = usize::try_from(*left).map_or(chunk_bytes, |left| left.min(chunk_bytes));

@@ -17,13 +17,13 @@ const CLIENT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Call counts of one proxy, summed over its readings.
 #[derive(Default)]
-pub(super) struct Sums {
+pub(super) struct CallTotals {
     service: Calls,
     /// Total calls and errors of the instance.
     instance: [u64; 2],
 }
 
-impl Sums {
+impl CallTotals {
     /// Reads until the condition holds.
     pub(super) async fn until(mut self, rig: &Rig, holds: impl Fn(&Calls) -> bool) -> Self {
         eventually("the calls", || {
@@ -70,7 +70,7 @@ pub(super) fn reset(stream: TcpStream) {
 async fn hanging_request_is_reported_as_waiting_and_fails_once_when_its_client_gives_up() {
     let (rig, mut peer) = Rig::scripted(quick()).await;
     let (client, mut endpoint) = (rig.send(GET).await, peer.request().await);
-    let sums = Sums::default()
+    let sums = CallTotals::default()
         .until(&rig, |sum| sum.waiting.count() == 1)
         .await;
     assert_eq!(sums.service.errors, 0);
@@ -95,7 +95,7 @@ async fn body_is_an_error_only_if_the_instance_cuts_it_off() {
         send(&mut endpoint, &response).await;
         read_until(&mut client, "part").await;
         drop(endpoint);
-        Sums::default().expect(&rig, 1, &response).await;
+        CallTotals::default().expect(&rig, 1, &response).await;
     }
 
     // Many servers end a stream when its client has gone.
@@ -105,11 +105,13 @@ async fn body_is_an_error_only_if_the_instance_cuts_it_off() {
     drop(client);
     rest(&mut endpoint).await;
     drop(endpoint);
-    Sums::default().expect(&rig, 0, "cancelled stream").await;
+    CallTotals::default()
+        .expect(&rig, 0, "cancelled stream")
+        .await;
 
     let (_client, endpoint) = upgrade(&rig, &mut peer).await;
     reset(endpoint);
-    Sums::default().expect(&rig, 0, "WebSocket").await;
+    CallTotals::default().expect(&rig, 0, "WebSocket").await;
 }
 
 #[tokio::test]
@@ -121,7 +123,7 @@ async fn connection_fails_if_its_instance_resets_it_or_does_not_react() {
     for (case, errors) in [("reset", 1), ("hang", 1), ("one-way traffic", 0)] {
         let (client, mut endpoint) = (rig.send("query").await, peer.connection().await);
         read_until(&mut endpoint, "query").await;
-        let mut sums = Sums::default();
+        let mut sums = CallTotals::default();
         if case == "reset" {
             reset(endpoint);
         } else {
@@ -167,7 +169,9 @@ async fn grpc_status_counts_in_trailers_and_in_the_head() {
         for is_in_head in [false, true] {
             let (mut sender, connection) = grpc_client(&rig).await;
             let (response, _) = sender.send_request(grpc_request("1H"), true).unwrap();
-            let mut respond = soon("the request", calls_rx.recv()).await.unwrap();
+            let mut respond = within_timeout("the request", calls_rx.recv())
+                .await
+                .unwrap();
             let (mut head, mut fields) = (Response::new(()), HeaderMap::new());
             fields.insert("grpc-status", status.into());
             if is_in_head {
@@ -180,7 +184,7 @@ async fn grpc_status_counts_in_trailers_and_in_the_head() {
             let mut body = succeed("the head", response).await.into_body();
             succeed("the end", body.trailers()).await;
             connection.abort();
-            Sums::default()
+            CallTotals::default()
                 .expect(&rig, errors, &format!("{status} {is_in_head}"))
                 .await;
         }
@@ -195,7 +199,9 @@ async fn cancelled_grpc_call_fails_before_its_head_or_at_its_deadline() {
             let (mut sender, connection) = grpc_client(&rig).await;
             let (mut response, mut request) =
                 sender.send_request(grpc_request(timeout), true).unwrap();
-            let mut respond = soon("the request", calls_rx.recv()).await.unwrap();
+            let mut respond = within_timeout("the request", calls_rx.recv())
+                .await
+                .unwrap();
             let mut stream = match has_head {
                 true => {
                     let sent = respond.send_response(Response::new(()), false).unwrap();
@@ -213,7 +219,7 @@ async fn cancelled_grpc_call_fails_before_its_head_or_at_its_deadline() {
             }
             connection.abort();
             let case = format!("{has_head} {timeout} {closes_connection}");
-            Sums::default().expect(&rig, errors, &case).await;
+            CallTotals::default().expect(&rig, errors, &case).await;
         }
     }
 }

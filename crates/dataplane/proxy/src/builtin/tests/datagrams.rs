@@ -78,7 +78,7 @@ async fn clients_take_turns_and_each_keeps_its_endpoint() {
     rig.change(|routes| routes.udp = [].into()).await;
     rig.until("no port", |status| status.udp.is_empty()).await;
     first.send(b"x").await.unwrap();
-    let refused = soon("a refusal", first.recv(&mut [0; 9])).await;
+    let refused = within_timeout("a refusal", first.recv(&mut [0; 9])).await;
     assert_eq!(refused.unwrap_err().kind(), ErrorKind::ConnectionRefused);
 }
 
@@ -190,5 +190,5 @@ async fn steady_sender_returns_to_its_near_endpoint() {
             ticks.tick().await;
         }
     };
-    soon("the near endpoint", returned).await;
+    within_timeout("the near endpoint", returned).await;
 }

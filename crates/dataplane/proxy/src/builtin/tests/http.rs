@@ -45,7 +45,7 @@ pub(super) struct Peer {
 
 impl Peer {
     pub(super) async fn connection(&mut self) -> TcpStream {
-        let connection = soon("a connection to the endpoint", self.connections_rx.recv());
+        let connection = within_timeout("a connection to the endpoint", self.connections_rx.recv());
         connection.await.unwrap()
     }
 
@@ -143,7 +143,9 @@ async fn requests_are_balanced_over_kept_connections() {
     assert_eq!(to_first, 3);
     // Requests and responses are each counted on arrival.
     let successes = |endpoint: &EndpointStatus| endpoint.requests.as_ref().unwrap().by_class[1];
-    let port = rig.port(|port| each(port, successes) == [3, 3]).await;
+    let port = rig
+        .port(|port| per_endpoint(port, successes) == [3, 3])
+        .await;
     assert_eq!(port.requests_total, 6);
     for endpoint in port.endpoints {
         assert_eq!(endpoint.connections_total, 1);
@@ -319,7 +321,7 @@ async fn early_response_reaches_a_client_that_is_still_sending() {
     // The proxy does not read forever.
     drop(endpoint);
     tokio::time::pause();
-    soon("the end of the upload", upload(Duration::from_millis(100))).await;
+    within_timeout("the end of the upload", upload(Duration::from_millis(100))).await;
 }
 
 #[tokio::test]
@@ -519,7 +521,7 @@ async fn kept_connections_make_room_for_waiting_clients() {
     // A busy client's connection is closed with its next response.
     let mut third = rig.send(GET).await;
     let requests = async { while !get(&mut second, "one").await.contains("connection: close") {} };
-    soon("the last response", requests).await;
+    within_timeout("the last response", requests).await;
     assert_eq!(rest(&mut second).await, "");
     read_until(&mut third, "one").await;
 }
@@ -550,8 +552,8 @@ async fn requests_are_written_to_the_access_log() {
 async fn idle_client_has_no_buffers() {
     let (listener, address) = listen().await;
     let port = Arc::new(ServedPort::new(address));
-    port.follow(&route("web", ProxyMode::Tcp, &[named("one").await]));
-    let shared = Arc::new(Shared::new(&Options::default(), 1024));
+    port.apply_route(&route("web", ProxyMode::Tcp, &[named("one").await]));
+    let shared = Arc::new(ProxyState::new(&Options::default(), 1024));
     let mut client = TcpStream::connect(address).await.unwrap();
     let (accepted, address) = listener.accept().await.unwrap();
     let meter = Box::leak(Box::default());
@@ -564,7 +566,7 @@ async fn idle_client_has_no_buffers() {
     assert!(size <= 1024, "the future has {size} bytes");
     let serving = tokio::spawn(serving);
 
-    let lent = super::super::http::h1::lent;
+    let lent = super::super::http::h1::checked_out_buffers;
     for _ in 0..2 {
         // All tasks run on one thread, from whose pool the incomplete request takes a buffer.
         send(&mut client, "GET /a HTTP/1.1\r\n").await;

@@ -34,7 +34,7 @@ fn leave_idle<T>(open: impl AsyncFnOnce(Limits) -> T + Send + 'static) {
         });
     });
     // Virtual time stands still while any task is busy.
-    let per_second = wakeups_rx.recv_timeout(PATIENCE);
+    let per_second = wakeups_rx.recv_timeout(STEP_TIMEOUT);
     let per_second = per_second.expect("an idle connection keeps its thread busy");
     assert!(per_second <= WAKEUPS_MAX, "{per_second} wake-ups a second");
 }

@@ -5,14 +5,14 @@ mod firewall;
 
 use std::collections::BTreeSet;
 
-use catalog::{Fingerprint, GuestAccess, Scope, Timestamp, TunnelKey};
+use catalog::{Fingerprint, GuestAccess, GuestScope, Timestamp, TunnelKey};
 use net::host_key::{KeyPair, derive_key};
-use routes::{Endpoint, GuestTarget, Target, Tunneled, Tunnels};
+use routes::{Endpoint, GuestTarget, TunnelTarget, TunneledPort, Tunnels};
 
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    calls::{self, Sums},
+    calls::{self, CallTotals},
     http::{GET, assert_status, early_responses::ACCEPTED, ok, post, read_head},
     *,
 };
@@ -100,7 +100,7 @@ impl Host {
         let tag = address.port().into();
         let target = (
             tag,
-            Target {
+            TunnelTarget {
                 protocol,
                 address,
                 residence: None,
@@ -109,7 +109,7 @@ impl Host {
         self.change(|tunnels| tunnels.targets.extend([target]))
             .await;
         let mut endpoint = test_data::endpoint("0", self.gossip, 100);
-        endpoint.tunnel = Some(Tunneled { address, tag });
+        endpoint.tunnel = Some(TunneledPort { address, tag });
         endpoint
     }
 
@@ -198,7 +198,7 @@ async fn large_transfers_arrive_whole_in_both_directions_at_once() {
     for _ in 0..2 {
         let (client, server) = pair.connect().await;
         let both = async { tokio::join!(transfer(client, &data), transfer(server, &data)) };
-        let (down, up) = soon("the transfers", both).await;
+        let (down, up) = within_timeout("the transfers", both).await;
         assert!(down == data && up == data);
     }
 }
@@ -222,7 +222,9 @@ async fn unread_upload_delays_no_other_stream() {
     let (mut client, mut server) = pair.connect().await;
     server.shutdown().await.unwrap();
     let data = pattern(600_000);
-    soon("the upload", client.write_all(&data)).await.unwrap();
+    within_timeout("the upload", client.write_all(&data))
+        .await
+        .unwrap();
     drop(client);
     let counts = |port: &PortStatus| (port.to_endpoints_bytes, port.connections_open);
     pair.near
@@ -395,7 +397,7 @@ async fn member_leads_a_guest_only_to_its_services_and_only_in_its_time() {
         Timestamp::from(std::time::SystemTime::now()),
     );
     let invite = |tunnels: &mut Tunnels, until| {
-        let (key, only) = (derive_key(b"passes"), Scope(vec!["shop".to_owned()]));
+        let (key, only) = (derive_key(b"passes"), GuestScope(vec!["shop".to_owned()]));
         tunnels.trust.guests = [(fingerprint, GuestAccess { key, until, only })].into();
         tunnels.guest_targets = targets.clone().into();
     };
@@ -439,12 +441,12 @@ async fn member_leads_a_guest_only_to_its_services_and_only_in_its_time() {
 #[tokio::test]
 async fn replaced_proxy_ends_an_invitation_by_its_own_clock() {
     let (successor_tx, listeners_rx) = oneshot::channel();
-    let relieved = CancellationToken::new();
-    relieved.cancel();
+    let successor_ready = CancellationToken::new();
+    successor_ready.cancel();
     let handover = ListenerHandover {
         inherited: Listeners::default(),
         successor_tx,
-        relieved,
+        successor_ready,
         outdated: CancellationToken::new(),
         home_moved: CancellationToken::new(),
         stop: CancellationToken::new(),
@@ -457,7 +459,7 @@ async fn replaced_proxy_ends_an_invitation_by_its_own_clock() {
         let access = GuestAccess {
             key: derive_key(b"passes"),
             until: Timestamp::from(std::time::SystemTime::now()).plus(time),
-            only: Scope::default(),
+            only: GuestScope::default(),
         };
         [(fingerprint, access)].into()
     };
@@ -481,10 +483,13 @@ async fn replaced_proxy_ends_an_invitation_by_its_own_clock() {
     member.rig.shutdown.cancel();
     succeed("the ports", listeners_rx).await;
     ping(&mut open).await;
-    member.rig.acceptor.exclude(&catalog::TunnelTrust {
-        guests: invited_for(Duration::from_millis(300)),
-        ..Default::default()
-    });
+    member
+        .rig
+        .acceptor
+        .apply_revocations(&catalog::TunnelTrust {
+            guests: invited_for(Duration::from_millis(300)),
+            ..Default::default()
+        });
     assert_eq!(read_to_end(&mut open).await.1, RESET.1);
 }
 
@@ -619,7 +624,9 @@ async fn udp_sessions_share_a_stream_and_skip_refusing_instances() {
             let (count, source) = succeed("a datagram", instance.recv_from(&mut buffer)).await;
             sources.insert(source);
             instance.send_to(&buffer[..count], source).await.unwrap();
-            let count = soon("a reply", client.recv(&mut buffer)).await.unwrap();
+            let count = within_timeout("a reply", client.recv(&mut buffer))
+                .await
+                .unwrap();
             assert!(buffer[..count] == pattern(length));
         }
         clients.push(client);
@@ -667,10 +674,10 @@ async fn only_the_host_of_the_client_counts_a_failure_behind_a_tunnel() {
     send(&mut server, &ok(9, "part")).await;
     read_until(&mut client, "part").await;
     drop(server);
-    Sums::default().expect(rig, 1, "cut off").await;
+    CallTotals::default().expect(rig, 1, "cut off").await;
 
     let (client, mut server) = (rig.send(GET).await, pair.accept().await);
-    let sums = Sums::default()
+    let sums = CallTotals::default()
         .until(rig, |sum| sum.waiting.count() == 1)
         .await;
     drop(client);
@@ -682,9 +689,11 @@ async fn only_the_host_of_the_client_counts_a_failure_behind_a_tunnel() {
     let pair = Pair::start(ProxyMode::Tcp).await;
     let (_client, server) = pair.connect().await;
     calls::reset(server);
-    Sums::default().expect(&pair.near.rig, 1, "reset").await;
+    CallTotals::default()
+        .expect(&pair.near.rig, 1, "reset")
+        .await;
     assert_eq!(
         pair.far.rig.acceptor.0.meters.take(false),
-        crate::calls::Readout::default()
+        crate::calls::CallSample::default()
     );
 }

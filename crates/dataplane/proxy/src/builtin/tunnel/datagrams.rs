@@ -23,7 +23,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{Channel, Stream, Tunnels};
+use super::{TlsChannel, TunnelStream, Tunnels};
 use crate::{builtin::socket_options::set_socket_options, lock};
 
 /// Reserved length value that marks the end of a session instead of a datagram.
@@ -38,20 +38,20 @@ const READ_BYTES: usize = 16 * 1024;
 
 /// Client side of one session. Dropping it ends the session.
 #[derive(Debug)]
-pub(in crate::builtin) struct Session {
+pub(in crate::builtin) struct TunnelUdpSession {
     number: u32,
-    carrier: Arc<Carrier>,
+    carrier: Arc<DatagramStream>,
     replies_rx: Mutex<mpsc::Receiver<Vec<u8>>>,
 }
 
 /// Holds the stream that new UDP sessions with an endpoint share.
 #[derive(Debug, Default)]
-pub(in crate::builtin) struct CarrierSlot(Mutex<Weak<Carrier>>);
+pub(in crate::builtin) struct DatagramStreamSlot(Mutex<Weak<DatagramStream>>);
 
 /// Client side of a stream that carries UDP sessions.
 #[derive(Debug, Default)]
-struct Carrier {
-    queue: Queue,
+struct DatagramStream {
+    queue: MessageQueue,
     /// Sessions by number; `None` once the stream has ended.
     sessions: Mutex<Option<HashMap<u32, SessionHandle>>>,
     next_number: AtomicU32,
@@ -72,16 +72,16 @@ struct SessionHandle {
 
 /// Encoded messages that wait to be sent to the peer.
 #[derive(Debug, Default)]
-pub(in crate::builtin) struct Queue {
+pub(in crate::builtin) struct MessageQueue {
     bytes: Mutex<Vec<u8>>,
     filled: Notify,
 }
 
-impl Session {
+impl TunnelUdpSession {
     /// Starts a session with the endpoint behind the tunnel at `address`. Cancels `refused` if the instance refuses a
     /// datagram, or if the tunnel fails. `unheard_max` is as in [`set_socket_options`].
     pub(in crate::builtin) fn open(
-        slot: &CarrierSlot,
+        slot: &DatagramStreamSlot,
         (address, tag): (SocketAddr, u64),
         connect_timeout: Duration,
         refused: &CancellationToken,
@@ -95,7 +95,7 @@ impl Session {
             has_reply: false,
         };
         let mut slot = lock(&slot.0);
-        let join = |carrier: Arc<Carrier>| {
+        let join = |carrier: Arc<DatagramStream>| {
             let number = carrier.next_number.fetch_add(1, Relaxed);
             let mut sessions = lock(&carrier.sessions);
             sessions.as_mut()?.insert(number, handle.clone());
@@ -106,10 +106,10 @@ impl Session {
             .upgrade()
             .filter(|carrier| !carrier.is_retired.load(Relaxed));
         let (number, carrier) = open.and_then(join).unwrap_or_else(|| {
-            let carrier = Arc::new(Carrier {
+            let carrier = Arc::new(DatagramStream {
                 sessions: Mutex::new(Some([(0, handle.clone())].into())),
                 next_number: AtomicU32::new(1),
-                ..Carrier::default()
+                ..DatagramStream::default()
             });
             *slot = Arc::downgrade(&carrier);
             tokio::spawn(carrier.clone().run(
@@ -145,7 +145,7 @@ impl Session {
     }
 }
 
-impl Drop for Session {
+impl Drop for TunnelUdpSession {
     fn drop(&mut self) {
         if let Some(sessions) = &mut *lock(&self.carrier.sessions) {
             sessions.remove(&self.number);
@@ -154,7 +154,7 @@ impl Drop for Session {
     }
 }
 
-impl Carrier {
+impl DatagramStream {
     async fn run(
         self: Arc<Self>,
         address: SocketAddr,
@@ -190,7 +190,7 @@ impl Carrier {
             };
             tokio::select! {
                 exchanged = exchange(channel, &self.queue, deliver, is_done) => exchanged,
-                () = self.leave_if_forgotten(&stream, &tunnels) => Ok(()),
+                () = self.migrate_if_blackholed(&stream, &tunnels) => Ok(()),
             }
         };
         if let Err(error) = carrying.await {
@@ -206,10 +206,10 @@ impl Carrier {
     /// a reply yet, to another stream. The other sessions would lose their socket at the instance,
     /// so they stay until the stream fails: the outage may be temporary. Completes if no session is
     /// left.
-    async fn leave_if_forgotten(&self, stream: &Stream, tunnels: &Tunnels) {
+    async fn migrate_if_blackholed(&self, stream: &TunnelStream, tunnels: &Tunnels) {
         loop {
             self.sent.notified().await;
-            if !stream.is_forgotten(tunnels).await {
+            if !stream.is_blackholed(tunnels).await {
                 continue;
             }
             stream.channel().retire();
@@ -220,7 +220,7 @@ impl Carrier {
             }
             if sessions.take_if(|sessions| sessions.is_empty()).is_some() {
                 // The datagrams are sent again, and must not arrive twice.
-                return stream.channel().cut();
+                return stream.channel().force_close();
             }
         }
     }
@@ -229,8 +229,8 @@ impl Carrier {
 /// Sends the queue and passes received messages to `deliver`, until the peer ends the stream or, after a write, this side
 /// `is_done`.
 pub(in crate::builtin) async fn exchange(
-    channel: &Channel,
-    queue: &Queue,
+    channel: &TlsChannel,
+    queue: &MessageQueue,
     mut deliver: impl FnMut(u32, Option<&[u8]>),
     is_done: impl Fn() -> bool,
 ) -> io::Result<()> {
@@ -276,7 +276,7 @@ pub(super) fn next_message<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Option<&'a 
     Some((u32::from_be_bytes(number), length.map(|_| datagram)))
 }
 
-impl Queue {
+impl MessageQueue {
     /// Adds a datagram, or the end of a session. Returns `false` if the queue is full.
     pub(in crate::builtin) fn push(&self, number: u32, datagram: Option<&[u8]>) -> bool {
         let length = datagram.map_or(Ok(CLOSE), |datagram| u16::try_from(datagram.len()));

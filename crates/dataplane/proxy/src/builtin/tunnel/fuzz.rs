@@ -13,11 +13,11 @@ use std::{
     sync::LazyLock,
 };
 
-use super::{Channel, datagrams::next_message, tls_config::Keyring};
+use super::{TlsChannel, datagrams::next_message, tls_config::Keyring};
 use crate::builtin::{
     fuzz_support::{
-        input::Input,
-        scripted_peer::{self, Wire},
+        input::FuzzInput,
+        scripted_peer::{self, ScriptedPeer},
     },
     link::Socket,
     nonblocking::is_blocked,
@@ -32,7 +32,7 @@ static KEYRING: LazyLock<Keyring> = LazyLock::new(|| {
 
 /// Decoded contents of a tunnel connection.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Contents {
+struct DecodedStreams {
     complete: Vec<Vec<u8>>,
     /// Data of the stream that has no end.
     broken: Vec<u8>,
@@ -48,7 +48,7 @@ struct Peer<'a> {
     received: Vec<u8>,
 }
 
-pub(in crate::builtin) async fn run(input: &Input) {
+pub(in crate::builtin) async fn run(input: &FuzzInput) {
     let [damage, place, record, room] = input.choices;
     let (near, far) = scripted_peer::connection();
     let (mut peer, channel) = Peer::connect(near, &far).await;
@@ -61,10 +61,10 @@ pub(in crate::builtin) async fn run(input: &Input) {
             .chunks(record_bytes)
             .map(|plain| peer.encrypt(plain)),
     );
-    let intact = inflict(&mut records, damage, place);
+    let intact = damage_record(&mut records, damage, place);
     let encrypted = records.concat();
 
-    let mut wire = Wire::new(&far, input.pieces(&encrypted));
+    let mut wire = ScriptedPeer::new(&far, input.pieces(&encrypted));
     let mut buffer = vec![0; (usize::from(room) + 1) * scale];
     let contents = echo(&channel, &mut wire, &mut peer, &mut buffer).await;
 
@@ -87,7 +87,7 @@ pub(in crate::builtin) async fn run(input: &Input) {
 }
 
 /// Damages one record, or none. Returns the number of records before the first damaged one.
-fn inflict(records: &mut Vec<Vec<u8>>, damage: u8, place: u8) -> usize {
+fn damage_record(records: &mut Vec<Vec<u8>>, damage: u8, place: u8) -> usize {
     let number = usize::from(place);
     let Some(record) = records.get_mut(number) else {
         return records.len();
@@ -109,12 +109,12 @@ fn inflict(records: &mut Vec<Vec<u8>>, damage: u8, place: u8) -> usize {
 
 /// Reads streams until the connection fails, and sends each complete one back.
 async fn echo(
-    channel: &Channel,
-    wire: &mut Wire<'_>,
+    channel: &TlsChannel,
+    wire: &mut ScriptedPeer<'_>,
     peer: &mut Peer<'_>,
     buffer: &mut [u8],
-) -> Contents {
-    let (socket, mut contents) = (Socket::Tunnel(channel), Contents::default());
+) -> DecodedStreams {
+    let (socket, mut contents) = (Socket::Tunnel(channel), DecodedStreams::default());
     while let Ok(count) = wire.feed(|cx| socket.poll_read(cx, buffer)).await {
         contents.broken.extend_from_slice(&buffer[..count]);
         if count > 0 {
@@ -139,8 +139,8 @@ async fn echo(
 
 /// Reference decoder of frames, which gets all bytes at once. It hard-codes the constants of the
 /// released protocol.
-fn decode(mut plain: &[u8]) -> Contents {
-    let mut contents = Contents::default();
+fn decode(mut plain: &[u8]) -> DecodedStreams {
+    let mut contents = DecodedStreams::default();
     while let Some((&header, rest)) = plain.split_first_chunk() {
         plain = rest;
         match u32::from_be_bytes(header) {
@@ -175,7 +175,10 @@ fn check_datagrams(stream: &[u8]) {
 
 impl<'a> Peer<'a> {
     /// Completes the handshake as the client. Returns the server's side, too.
-    async fn connect(near: tokio::net::TcpStream, mut socket: &'a UnixStream) -> (Self, Channel) {
+    async fn connect(
+        near: tokio::net::TcpStream,
+        mut socket: &'a UnixStream,
+    ) -> (Self, TlsChannel) {
         let tls = KEYRING.clients().next().and_then(Result::ok);
         let mut tls = tls.expect("a client");
         tls.set_buffer_limit(None);
@@ -187,7 +190,7 @@ impl<'a> Peer<'a> {
             }
         };
         let server = KEYRING.server().expect("a server");
-        let accepting = Channel::establish(near, server, ([127, 0, 0, 1], 0).into());
+        let accepting = TlsChannel::establish(near, server, ([127, 0, 0, 1], 0).into());
         let ((), channel) = tokio::join!(greeting, accepting);
         let received = Vec::new();
         (

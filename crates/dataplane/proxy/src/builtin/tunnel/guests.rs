@@ -10,13 +10,13 @@ use std::{
 use catalog::{Fingerprint, GuestAccess, Timestamp};
 use net::bind_address;
 
-use super::{Channel, Tunnels, tls_channel::Identity};
+use super::{TlsChannel, Tunnels, tls_channel::PeerIdentity};
 use crate::{builtin::socket_options::set_socket_options, lock};
 
 /// Time within which the peer of a rechecked connection must acknowledge data or a keep-alive
 /// probe. It counts from the start of an outage, so it has to cover a short outage plus the backoff
 /// before the next retransmission.
-const DOUBT_TIMEOUT: Duration = Duration::from_secs(30);
+const RECHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum idle time of a guest's connection: less than the time before its first keep-alive probe.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(50);
 
@@ -30,9 +30,9 @@ pub(super) fn valid_guest(settings: &routes::Tunnels, guest: Fingerprint) -> Opt
 impl Tunnels {
     /// Returns whether the client of a connection may use the port with this tag. Only guests are
     /// forwarded to other hosts.
-    pub(in crate::builtin) fn may_use(&self, channel: &Channel, tag: u64) -> bool {
+    pub(in crate::builtin) fn may_use(&self, channel: &TlsChannel, tag: u64) -> bool {
         let settings = lock(&self.settings).clone();
-        let Identity::Guest(guest) = lock(&channel.peer).identity else {
+        let PeerIdentity::Guest(guest) = lock(&channel.peer).identity else {
             return settings.targets.contains_key(&tag);
         };
         let both = valid_guest(&settings, guest).zip(settings.guest_targets.get(&tag));
@@ -52,8 +52,8 @@ impl Tunnels {
         }
         for channel in self.open_channels() {
             let identity = lock(&channel.peer).identity.clone();
-            if matches!(identity, Identity::Guest(guest) if has_expired(&guest)) {
-                channel.cut();
+            if matches!(identity, PeerIdentity::Guest(guest) if has_expired(&guest)) {
+                channel.force_close();
             }
         }
     }
@@ -61,33 +61,33 @@ impl Tunnels {
 
 /// The connections of a guest's proxy to the members.
 #[derive(Debug, Clone)]
-pub struct Paths(pub(in crate::builtin) Arc<Tunnels>);
+pub struct GuestTunnels(pub(in crate::builtin) Arc<Tunnels>);
 
-impl Paths {
+impl GuestTunnels {
     /// Closes idle connections before they start sending keep-alive probes. A burst may leave
     /// hundreds.
     pub fn trim(&self) {
         for pool in lock(&self.0.pools).values() {
-            pool.keep_younger(IDLE_TIME_MAX);
+            pool.close_older_than(IDLE_TIME_MAX);
         }
     }
 
     /// Call after this machine has slept or changed networks. Gives new clients new connections,
     /// and closes open ones that no longer work; their clients would otherwise wait for minutes.
-    pub fn doubt(&self) {
+    pub fn recheck_connections(&self) {
         let channels = self.0.open_channels();
         for channel in &channels {
             channel.retire();
             let own = channel.tcp().local_addr();
             if own.is_ok_and(|own| bind_address::is_present(own.ip())) {
-                set_socket_options(channel.tcp(), Some(DOUBT_TIMEOUT));
+                set_socket_options(channel.tcp(), Some(RECHECK_TIMEOUT));
             } else {
-                channel.cut();
+                channel.force_close();
             }
         }
         let doubted = Vec::from_iter(channels.iter().map(Arc::downgrade));
         sys::task::spawn(async move {
-            tokio::time::sleep(2 * DOUBT_TIMEOUT).await;
+            tokio::time::sleep(2 * RECHECK_TIMEOUT).await;
             // Connections that are still open have worked. Restore their default options, as they
             // may be idle for hours.
             for channel in doubted.iter().filter_map(Weak::upgrade) {

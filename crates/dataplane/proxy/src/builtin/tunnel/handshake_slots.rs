@@ -2,7 +2,7 @@
 //!
 //! Until it completes, the handshake of a distant host looks like that of an unknown peer that will
 //! never finish. So while all slots are taken, a new connection waits, unless it can evict a
-//! handshake that a working host would not produce: see [`State::victim`].
+//! handshake that a working host would not produce: see [`SlotTable::victim`].
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -30,21 +30,21 @@ const PER_ADDRESS_MAX: usize = 2 * RUNNING_MAX;
 #[derive(Debug, Default)]
 pub(in crate::builtin) struct HandshakeSlots {
     count_max: usize,
-    state: Mutex<State>,
+    state: Mutex<SlotTable>,
     freed: Notify,
 }
 
 /// Slot of one handshake. Dropping it frees the slot.
 #[derive(Debug)]
-pub(in crate::builtin) struct Slot {
+pub(in crate::builtin) struct HandshakeSlot {
     slots: Arc<HandshakeSlots>,
-    key: Key,
+    key: SlotKey,
     pub(in crate::builtin) evicted: CancellationToken,
 }
 
 /// Progress of an inbound handshake, by what the client has sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::builtin) enum Stage {
+pub(in crate::builtin) enum HandshakeStage {
     /// The client has sent fewer bytes than any TLS ClientHello has.
     Silent,
     Greeted,
@@ -52,11 +52,11 @@ pub(in crate::builtin) enum Stage {
 
 /// Sort key of a handshake: its stage, the time at which it reached that stage, and a unique
 /// number.
-type Key = (Stage, Instant, u64);
+type SlotKey = (HandshakeStage, Instant, u64);
 
 #[derive(Debug, Default)]
-struct State {
-    running: BTreeMap<Key, (IpAddr, CancellationToken)>,
+struct SlotTable {
+    running: BTreeMap<SlotKey, (IpAddr, CancellationToken)>,
     counts: HashMap<IpAddr, usize>,
     next_number: u64,
     evicted_total: u64,
@@ -71,7 +71,11 @@ impl HandshakeSlots {
     }
 
     /// Waits for a slot, at most for [`STALL_TIME`] if no other task does. Cancel safe.
-    pub(in crate::builtin) async fn acquire(self: &Arc<Self>, peer: IpAddr, stage: Stage) -> Slot {
+    pub(in crate::builtin) async fn acquire(
+        self: &Arc<Self>,
+        peer: IpAddr,
+        stage: HandshakeStage,
+    ) -> HandshakeSlot {
         loop {
             let freed = pin!(self.freed.notified());
             match self.try_acquire(peer, stage) {
@@ -87,7 +91,11 @@ impl HandshakeSlots {
 
     /// # Errors
     /// The time at which the oldest handshake will have stalled.
-    fn try_acquire(self: &Arc<Self>, peer: IpAddr, stage: Stage) -> Result<Slot, Instant> {
+    fn try_acquire(
+        self: &Arc<Self>,
+        peer: IpAddr,
+        stage: HandshakeStage,
+    ) -> Result<HandshakeSlot, Instant> {
         let (mut state, now) = (lock(&self.state), Instant::now());
         if state.running.len() >= self.count_max {
             let victim = state.victim(now)?;
@@ -100,7 +108,7 @@ impl HandshakeSlots {
         state.next_number += 1;
         state.running.insert(key, (peer, evicted.clone()));
         *state.counts.entry(peer).or_default() += 1;
-        Ok(Slot {
+        Ok(HandshakeSlot {
             slots: self.clone(),
             key,
             evicted,
@@ -108,15 +116,15 @@ impl HandshakeSlots {
     }
 }
 
-impl State {
+impl SlotTable {
     /// Returns the oldest handshake that is silent, has stalled, or comes from an address with too many.
     ///
     /// # Errors
     /// The time at which the oldest one will have stalled.
-    fn victim(&self, now: Instant) -> Result<Key, Instant> {
+    fn victim(&self, now: Instant) -> Result<SlotKey, Instant> {
         let first @ (stage, since, _) = *self.running.keys().next().ok_or(now + STALL_TIME)?;
         let stalled = since + STALL_TIME;
-        if stage == Stage::Silent || stalled <= now {
+        if stage == HandshakeStage::Silent || stalled <= now {
             return Ok(first);
         }
         let is_excessive = |(_, count): &(_, &usize)| **count > PER_ADDRESS_MAX;
@@ -125,7 +133,7 @@ impl State {
         oldest.map(|(key, _)| *key).ok_or(stalled)
     }
 
-    fn remove(&mut self, key: Key) -> Option<CancellationToken> {
+    fn remove(&mut self, key: SlotKey) -> Option<CancellationToken> {
         let (peer, evicted) = self.running.remove(&key)?;
         let count = self.counts.get_mut(&peer)?;
         *count -= 1;
@@ -136,9 +144,9 @@ impl State {
     }
 }
 
-impl Slot {
+impl HandshakeSlot {
     /// Records that the handshake is at this stage now.
-    pub(in crate::builtin) fn advance(&mut self, stage: Stage) {
+    pub(in crate::builtin) fn advance(&mut self, stage: HandshakeStage) {
         let running = &mut lock(&self.slots.state).running;
         if let Some(entry) = running.remove(&self.key) {
             self.key = (stage, Instant::now(), self.key.2);
@@ -147,7 +155,7 @@ impl Slot {
     }
 }
 
-impl Drop for Slot {
+impl Drop for HandshakeSlot {
     fn drop(&mut self) {
         lock(&self.slots.state).remove(self.key);
         self.slots.freed.notify_one();
@@ -173,7 +181,9 @@ mod tests {
         let (start, round_trip) = (Instant::now(), Duration::from_millis(300));
         let mut handshakes = Vec::new();
         for number in 0..12 * RUNNING_MAX {
-            let slot = slots.acquire(address(number % 12), Stage::Greeted).await;
+            let slot = slots
+                .acquire(address(number % 12), HandshakeStage::Greeted)
+                .await;
             handshakes.push(tokio::spawn(async move {
                 sleep(round_trip).await;
                 drop(slot);
@@ -190,19 +200,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn strangers_give_way() {
         for (stage, addresses, wait) in [
-            (Stage::Silent, SLOTS, Duration::ZERO),
-            (Stage::Greeted, 1, Duration::ZERO),
-            (Stage::Greeted, SLOTS, STALL_TIME),
+            (HandshakeStage::Silent, SLOTS, Duration::ZERO),
+            (HandshakeStage::Greeted, 1, Duration::ZERO),
+            (HandshakeStage::Greeted, SLOTS, STALL_TIME),
         ] {
             let (slots, start) = (Arc::new(HandshakeSlots::new(SLOTS)), Instant::now());
-            let mut host = slots.acquire(address(SLOTS), Stage::Silent).await;
+            let mut host = slots.acquire(address(SLOTS), HandshakeStage::Silent).await;
             let mut strangers = Vec::new();
             for number in 1..SLOTS {
                 strangers.push(slots.acquire(address(number % addresses), stage).await);
             }
             sleep(wait / 2).await;
-            host.advance(Stage::Greeted);
-            let _next = slots.acquire(address(SLOTS), Stage::Greeted).await;
+            host.advance(HandshakeStage::Greeted);
+            let _next = slots.acquire(address(SLOTS), HandshakeStage::Greeted).await;
             assert_eq!((slots.evicted_total(), start.elapsed()), (1, wait));
             assert!(strangers[0].evicted.is_cancelled() && !host.evicted.is_cancelled());
         }

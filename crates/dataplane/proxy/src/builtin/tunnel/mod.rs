@@ -5,7 +5,7 @@
 //! no other. Streams of HTTP/2 would share a connection. That saves processor time while many small requests to one host are
 //! in flight, and is slower for large bodies.
 //!
-//! A stream begins with the client's [`Request`] and the server's [`Verdict`]. So the client learns
+//! A stream begins with the client's [`StreamRequest`] and the server's [`StreamResponse`]. So the client learns
 //! of a rejection before it sends data, and can try another endpoint.
 //!
 //! - [`tls_config`]: the handshake. [`peer_trust`]: trust in the other side. [`tls_channel`]: encryption and frames.
@@ -45,11 +45,11 @@ use catalog::Fingerprint;
 use net::host_key::Pass;
 use tokio::sync::watch;
 
-pub use self::guests::Paths;
-use self::{handshake_slots::HandshakeSlots, outbound::Pool, tls_config::Keyring};
+pub use self::guests::GuestTunnels;
+use self::{handshake_slots::HandshakeSlots, outbound::TunnelPool, tls_config::Keyring};
 pub(super) use self::{
-    outbound::Stream,
-    tls_channel::{CALL_BYTES_MAX, Channel},
+    outbound::TunnelStream,
+    tls_channel::{SYSCALL_BYTES_MAX, TlsChannel},
 };
 use super::{
     TunnelStatus,
@@ -60,8 +60,8 @@ use crate::lock;
 
 /// The client's first message in a stream, which names the target port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Request {
-    /// The port of an instance: see [`routes::Tunneled::tag`].
+pub(super) struct StreamRequest {
+    /// The port of an instance: see [`routes::TunneledPort::tag`].
     pub(super) tag: u64,
     /// Port at which the client's host accepts tunnels.
     pub(super) gossip_port: u16,
@@ -70,7 +70,7 @@ pub(super) struct Request {
 /// The server's response to a stream request: its first byte. A client treats any other value as a
 /// rejection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum StreamResponse {
     Connected = 0,
     /// The host does not announce the port.
     Unknown = 1,
@@ -90,9 +90,9 @@ pub(super) struct Tunnels {
     /// TLS settings for the current keys; `None` without keys.
     pub(super) keyring_tx: watch::Sender<Option<Arc<Keyring>>>,
     /// Idle connections by the address of their server.
-    pools: Mutex<HashMap<SocketAddr, Arc<Pool>>>,
+    pools: Mutex<HashMap<SocketAddr, Arc<TunnelPool>>>,
     /// All open connections, so that key changes can be applied to them.
-    channels: Mutex<Vec<Weak<Channel>>>,
+    channels: Mutex<Vec<Weak<TlsChannel>>>,
     /// The passes that the connections of each host share.
     passes: Mutex<HashMap<Fingerprint, Weak<Mutex<Vec<Pass>>>>>,
     pub(super) handshakes: Arc<HandshakeSlots>,
@@ -104,7 +104,7 @@ pub(super) struct Tunnels {
     pub(super) rejected_total: AtomicU64,
 }
 
-impl Request {
+impl StreamRequest {
     pub(super) const BYTES: usize = 10;
 
     fn encode(self) -> [u8; Self::BYTES] {
@@ -141,7 +141,7 @@ impl Tunnels {
     }
 
     /// Applies the keys and the trust of new routes.
-    pub(super) fn follow(self: &Arc<Self>, settings: &Arc<routes::Tunnels>) {
+    pub(super) fn apply_settings(self: &Arc<Self>, settings: &Arc<routes::Tunnels>) {
         let before = std::mem::replace(&mut *lock(&self.settings), settings.clone());
         let host_key = settings.trust.host_key.as_ref();
         let has_other_identity = before.trust.host_key.as_ref() != host_key;
@@ -157,12 +157,12 @@ impl Tunnels {
             self.open_channels().iter().for_each(|open| open.retire());
         }
         if have_keys_changed || before.trust != settings.trust {
-            self.review(have_keys_changed);
+            self.revalidate_connections(have_keys_changed);
         }
     }
 
     /// Closes expired connections, and forgets closed ones.
-    pub(super) fn tidy(&self, now: Instant) {
+    pub(super) fn sweep(&self, now: Instant) {
         self.cut_expired_guests();
         lock(&self.pools).retain(|_, pool| pool.sweep(now) || Arc::strong_count(pool) > 1);
         lock(&self.channels).retain(|channel| channel.strong_count() > 0);
@@ -200,7 +200,7 @@ impl Tunnels {
         self.keyring_tx.borrow().clone()
     }
 
-    fn open_channels(&self) -> Vec<Arc<Channel>> {
+    fn open_channels(&self) -> Vec<Arc<TlsChannel>> {
         Vec::from_iter(lock(&self.channels).iter().filter_map(Weak::upgrade))
     }
 }

@@ -1,7 +1,7 @@
 //! Client side of tunnels: opens streams, and keeps idle connections to each host.
 //!
 //! A firewall may lose its state for these connections and drop their packets. That looks like a
-//! dead host, except that the host accepts a new connection: see [`Tunnels::is_forgotten`].
+//! dead host, except that the host accepts a new connection: see [`Tunnels::is_blackholed`].
 
 use std::{
     future::poll_fn,
@@ -18,10 +18,11 @@ use std::{
 use tokio::{net::TcpStream, runtime::Handle, time::timeout};
 
 use super::{
-    Channel, Request, Tunnels, Verdict, outbound_handshakes::HandshakeQueue, tls_channel::Identity,
+    StreamRequest, StreamResponse, TlsChannel, Tunnels, outbound_handshakes::HandshakeQueue,
+    tls_channel::PeerIdentity,
 };
 use crate::{
-    builtin::socket_options::{REST_DELAY, set_socket_options, within},
+    builtin::socket_options::{KEEPALIVE_RELAX_DELAY, set_socket_options, with_io_timeout},
     lock,
 };
 
@@ -38,7 +39,7 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 const BUFFERED_BYTES_MAX: usize = 16 * 1024;
 /// Time after which unanswered data is checked for missing ACKs. Most responses arrive earlier, and
 /// so cost nothing.
-const DOUBT_DELAY: Duration = Duration::from_millis(200);
+const ACK_CHECK_DELAY: Duration = Duration::from_millis(200);
 /// When one connection to a host turns out to be closed, idle ones that were used within this time
 /// are still kept.
 const FRESH_TIME: Duration = Duration::from_secs(1);
@@ -46,18 +47,18 @@ const FRESH_TIME: Duration = Duration::from_secs(1);
 const FAILURE_HOLD: Duration = Duration::from_secs(30);
 
 /// Number of idle outbound tunnel connections in this process.
-static IDLE: AtomicUsize = AtomicUsize::new(0);
+static IDLE_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 /// Stream to an instance of another host. Dropping it ends the stream, and frees its connection for the next one.
 #[derive(Debug)]
-pub(in crate::builtin) struct Stream {
-    channel: Arc<Channel>,
-    pool: Arc<Pool>,
+pub(in crate::builtin) struct TunnelStream {
+    channel: Arc<TlsChannel>,
+    pool: Arc<TunnelPool>,
 }
 
 /// Connections to one host.
 #[derive(Debug)]
-pub(super) struct Pool {
+pub(super) struct TunnelPool {
     /// Idle connections, with the most recently used one last.
     idle: Mutex<Vec<IdleChannel>>,
     /// Maximum number of idle connections to all hosts.
@@ -71,7 +72,7 @@ pub(super) struct Pool {
 
 #[derive(Debug)]
 struct IdleChannel {
-    channel: Arc<Channel>,
+    channel: Arc<TlsChannel>,
     since: Instant,
 }
 
@@ -86,10 +87,10 @@ impl Tunnels {
         address: SocketAddr,
         tag: u64,
         step_timeout: Duration,
-    ) -> io::Result<Stream> {
+    ) -> io::Result<TunnelStream> {
         let pool = lock(&self.pools)
             .entry(address)
-            .or_insert_with(|| Arc::new(Pool::new(self.idle_max)))
+            .or_insert_with(|| Arc::new(TunnelPool::new(self.idle_max)))
             .clone();
         let gossip_port = self.gossip_port;
         // Only new connections count: any number of idle ones may have been closed.
@@ -110,16 +111,16 @@ impl Tunnels {
                 let answered = async {
                     tokio::select! {
                         biased;
-                        verdict = self.request(&channel, Request { tag, gossip_port }) => verdict,
+                        verdict = self.request(&channel, StreamRequest { tag, gossip_port }) => verdict,
                         // A firewall cannot have forgotten a connection that was just opened.
-                        true = self.is_forgotten(&channel, &pool), if was_idle => {
+                        true = self.is_blackholed(&channel, &pool), if was_idle => {
                             // Reset the connection, so that the request cannot arrive late.
-                            channel.cut();
+                            channel.force_close();
                             Err(ErrorKind::ConnectionReset.into())
                         }
                     }
                 };
-                let verdict = within(step_timeout, answered).await?;
+                let verdict = with_io_timeout(step_timeout, answered).await?;
                 Ok::<_, io::Error>((channel, verdict))
             };
             let requested = requested.await;
@@ -130,8 +131,8 @@ impl Tunnels {
                 Ok((channel, verdict)) => {
                     // Create the stream even after a rejection: dropping it returns its connection
                     // to the pool.
-                    let stream = Stream { channel, pool };
-                    return match refusal(verdict) {
+                    let stream = TunnelStream { channel, pool };
+                    return match rejection_error(verdict) {
                         Some(error) => Err(error),
                         None => Ok(stream),
                     };
@@ -139,11 +140,11 @@ impl Tunnels {
                 Err(error) if is_closed(&error) && attempts < ATTEMPTS_MAX => {
                     // Drop the older idle connections: a firewall may reset each of them, at a
                     // round trip apiece.
-                    pool.keep_younger(FRESH_TIME);
+                    pool.close_older_than(FRESH_TIME);
                 }
                 Err(error) => {
                     // The other connections may be dead, too, unless they have just worked.
-                    pool.keep_younger(step_timeout);
+                    pool.close_older_than(step_timeout);
                     return Err(error);
                 }
             }
@@ -153,9 +154,9 @@ impl Tunnels {
     /// Detects that a firewall drops the packets of this connection. Returns `true` if the host
     /// accepts a new connection but does not acknowledge the data just sent, and then closes the
     /// older idle connections. Does not complete while the host is unreachable.
-    async fn is_forgotten(&self, channel: &Channel, pool: &Pool) -> bool {
+    async fn is_blackholed(&self, channel: &TlsChannel, pool: &TunnelPool) -> bool {
         let sent = Instant::now();
-        tokio::time::sleep(DOUBT_DELAY).await;
+        tokio::time::sleep(ACK_CHECK_DELAY).await;
         let address = lock(&channel.peer).address;
         // Boxed, so that it does not enlarge the task of every connection.
         let is_forgotten = Box::pin(async {
@@ -165,14 +166,14 @@ impl Tunnels {
         });
         let is_forgotten = is_forgotten.await;
         if is_forgotten {
-            pool.keep_younger(sent.elapsed());
+            pool.close_older_than(sent.elapsed());
         }
         is_forgotten
     }
 
     /// Returns whether the host has accepted a connection after `since`. Concurrent callers share
     /// one probe.
-    async fn is_reachable(&self, address: SocketAddr, pool: &Pool, since: Instant) -> bool {
+    async fn is_reachable(&self, address: SocketAddr, pool: &TunnelPool, since: Instant) -> bool {
         let mut reached = pool.reached.lock().await;
         if *reached < Some(since) {
             let start = Instant::now();
@@ -185,9 +186,9 @@ impl Tunnels {
     async fn add_channel(
         &self,
         address: SocketAddr,
-        pool: &Pool,
+        pool: &TunnelPool,
         step_timeout: Duration,
-    ) -> io::Result<Arc<Channel>> {
+    ) -> io::Result<Arc<TlsChannel>> {
         let connecting = async {
             if let Some(channel) = pool.take() {
                 return Ok(channel);
@@ -207,13 +208,13 @@ impl Tunnels {
         address: SocketAddr,
         queue: &HandshakeQueue,
         step_timeout: Duration,
-    ) -> io::Result<Arc<Channel>> {
+    ) -> io::Result<Arc<TlsChannel>> {
         let mut rejection =
             io::Error::new(ErrorKind::PermissionDenied, "this host has no gossip key");
         for client in self.keyring().iter().flat_map(|keyring| keyring.clients()) {
             // The first message is ready before the connection, so that the peer's agent need not wait for it.
             let client = client?;
-            let tcp = match within(step_timeout, self.connect_tcp(address)).await {
+            let tcp = match with_io_timeout(step_timeout, self.connect_tcp(address)).await {
                 Ok(tcp) => tcp,
                 // A local firewall also causes `PermissionDenied`. Callers take that kind for a rejected key,
                 // so report another one.
@@ -224,13 +225,13 @@ impl Tunnels {
             };
             set_socket_options(&tcp, None);
             match queue
-                .wait(step_timeout, Channel::establish(tcp, client, address))
+                .wait(step_timeout, TlsChannel::establish(tcp, client, address))
                 .await
             {
                 Ok(channel) => {
                     let channel = self.register(channel)?;
-                    if matches!(lock(&channel.peer).identity, Identity::Unproven(_)) {
-                        self.show_passes(&channel).await?;
+                    if matches!(lock(&channel.peer).identity, PeerIdentity::Unproven(_)) {
+                        self.send_passes(&channel).await?;
                     }
                     return Ok(channel);
                 }
@@ -254,7 +255,7 @@ impl Tunnels {
     }
 
     /// Sends a stream request, and returns the server's response byte.
-    async fn request(&self, channel: &Channel, request: Request) -> io::Result<u8> {
+    async fn request(&self, channel: &TlsChannel, request: StreamRequest) -> io::Result<u8> {
         channel.write(&request.encode()).await?;
         self.check_passes(channel).await?;
         let [verdict] = channel
@@ -268,17 +269,17 @@ impl Tunnels {
 /// Returns whether the peer fails to acknowledge the data in flight. Always `false` except on
 /// Linux.
 #[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
-async fn is_overdue(channel: &Channel) -> bool {
+async fn is_overdue(channel: &TlsChannel) -> bool {
     #[cfg(target_os = "linux")]
     return crate::tcp_acks::are_overdue(channel.tcp()).await;
     #[cfg(not(target_os = "linux"))]
     false
 }
 
-fn refusal(verdict: u8) -> Option<io::Error> {
+fn rejection_error(verdict: u8) -> Option<io::Error> {
     let reason = match verdict {
-        _ if verdict == Verdict::Connected as u8 => return None,
-        _ if verdict == Verdict::Unknown as u8 => "its host does not announce it",
+        _ if verdict == StreamResponse::Connected as u8 => return None,
+        _ if verdict == StreamResponse::Unknown as u8 => "its host does not announce it",
         _ => "its host cannot connect to it",
     };
     Some(io::Error::new(ErrorKind::ConnectionRefused, reason))
@@ -292,18 +293,18 @@ fn is_closed(error: &io::Error) -> bool {
     )
 }
 
-impl Stream {
-    pub(in crate::builtin) fn channel(&self) -> &Channel {
+impl TunnelStream {
+    pub(in crate::builtin) fn channel(&self) -> &TlsChannel {
         &self.channel
     }
 
-    /// See [`Tunnels::is_forgotten`].
-    pub(super) async fn is_forgotten(&self, tunnels: &Tunnels) -> bool {
-        tunnels.is_forgotten(&self.channel, &self.pool).await
+    /// See [`Tunnels::is_blackholed`].
+    pub(super) async fn is_blackholed(&self, tunnels: &Tunnels) -> bool {
+        tunnels.is_blackholed(&self.channel, &self.pool).await
     }
 }
 
-impl Drop for Stream {
+impl Drop for TunnelStream {
     fn drop(&mut self) {
         if self.channel.is_aborted() {
             return;
@@ -312,7 +313,7 @@ impl Drop for Stream {
         // would wait for that. So run an extra, empty stream: its end shows that the server is
         // done.
         let is_long = self.channel.sent_bytes() > BUFFERED_BYTES_MAX;
-        let mut release = Release {
+        let mut release = PendingRelease {
             channel: self.channel.clone(),
             pool: self.pool.clone(),
             streams: if is_long { 2 } else { 1 },
@@ -330,14 +331,14 @@ impl Drop for Stream {
 }
 
 /// Connection on its way back to the pool, after its stream was dropped.
-struct Release {
-    channel: Arc<Channel>,
-    pool: Arc<Pool>,
+struct PendingRelease {
+    channel: Arc<TlsChannel>,
+    pool: Arc<TunnelPool>,
     /// Number of streams that both sides have yet to end.
     streams: usize,
 }
 
-impl Release {
+impl PendingRelease {
     /// Completes when the connection is in the pool, or has failed.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while self.streams > 0 {
@@ -352,7 +353,7 @@ impl Release {
     }
 }
 
-impl Pool {
+impl TunnelPool {
     fn new(idle_max: usize) -> Self {
         Self {
             idle: Mutex::default(),
@@ -365,20 +366,20 @@ impl Pool {
 
     /// Takes the most recently used connection that is still usable, and drops the unusable ones on
     /// the way.
-    fn take(&self) -> Option<Arc<Channel>> {
+    fn take(&self) -> Option<Arc<TlsChannel>> {
         loop {
             let idle = lock(&self.idle).pop()?;
-            if idle.channel.is_quiet() {
+            if idle.channel.is_reusable() {
                 return Some(idle.channel.clone());
             }
         }
     }
 
-    fn put(&self, channel: Arc<Channel>) {
+    fn put(&self, channel: Arc<TlsChannel>) {
         let mut idle = lock(&self.idle);
-        let has_room = idle.len() < IDLE_PER_HOST_MAX && IDLE.load(Relaxed) < self.idle_max;
+        let has_room = idle.len() < IDLE_PER_HOST_MAX && IDLE_COUNT.load(Relaxed) < self.idle_max;
         if has_room && !channel.is_retired() {
-            IDLE.fetch_add(1, Relaxed);
+            IDLE_COUNT.fetch_add(1, Relaxed);
             let since = Instant::now();
             idle.push(IdleChannel { channel, since });
         }
@@ -391,7 +392,7 @@ impl Pool {
     }
 
     /// Closes the connections that have been idle for this time.
-    pub(super) fn keep_younger(&self, age: Duration) {
+    pub(super) fn close_older_than(&self, age: Duration) {
         lock(&self.idle).retain(|idle| idle.since.elapsed() < age);
     }
 
@@ -405,13 +406,13 @@ impl Pool {
     pub(super) fn sweep(&self, now: Instant) -> bool {
         let mut idle = lock(&self.idle);
         idle.retain(|idle| {
-            now.saturating_duration_since(idle.since) < IDLE_TIME_MAX && idle.channel.is_quiet()
+            now.saturating_duration_since(idle.since) < IDLE_TIME_MAX && idle.channel.is_reusable()
         });
         for IdleChannel { channel, since } in idle.iter() {
-            if now.saturating_duration_since(*since) < REST_DELAY {
+            if now.saturating_duration_since(*since) < KEEPALIVE_RELAX_DELAY {
                 continue;
             }
-            let had_other_options = channel.has_other_options.swap(false, Relaxed);
+            let had_other_options = channel.has_custom_options.swap(false, Relaxed);
             if had_other_options {
                 set_socket_options(channel.tcp(), None);
             }
@@ -429,6 +430,6 @@ impl Pool {
 
 impl Drop for IdleChannel {
     fn drop(&mut self) {
-        IDLE.fetch_sub(1, Relaxed);
+        IDLE_COUNT.fetch_sub(1, Relaxed);
     }
 }

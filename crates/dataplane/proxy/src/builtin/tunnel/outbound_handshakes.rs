@@ -20,18 +20,18 @@ use crate::lock;
 /// Maximum number of concurrent handshakes.
 pub(super) const RUNNING_MAX: usize = 64;
 /// Maximum wait for the response to one handshake while others succeed.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(8);
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(8);
 
 #[derive(Debug)]
 pub(super) struct HandshakeQueue {
-    turns: Semaphore,
+    permits: Semaphore,
     last_success: Mutex<Instant>,
 }
 
 impl HandshakeQueue {
     pub(super) fn new() -> Self {
         Self {
-            turns: Semaphore::new(RUNNING_MAX),
+            permits: Semaphore::new(RUNNING_MAX),
             last_success: Mutex::new(Instant::now()),
         }
     }
@@ -47,7 +47,7 @@ impl HandshakeQueue {
         handshake: impl Future<Output = io::Result<T>>,
     ) -> io::Result<T> {
         let queued = Instant::now();
-        let _turn = self.turns.acquire().await;
+        let _turn = self.permits.acquire().await;
         if queued.max(*lock(&self.last_success)).elapsed() >= stall_timeout {
             return Err(ErrorKind::TimedOut.into());
         }
@@ -72,7 +72,7 @@ impl HandshakeQueue {
             if let Ok(answer) = timeout_at(deadline, &mut answer).await {
                 return answer;
             }
-            deadline = (*lock(&self.last_success) + stall_timeout).min(start + ANSWER_TIME_MAX);
+            deadline = (*lock(&self.last_success) + stall_timeout).min(start + RESPONSE_TIME_MAX);
         }
         Err(ErrorKind::TimedOut.into())
     }

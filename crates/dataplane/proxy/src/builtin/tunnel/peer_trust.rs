@@ -23,10 +23,10 @@ use sys::backoff::Backoff;
 use tokio::time::{sleep_until, timeout};
 
 use super::{
-    Channel, Tunnels,
+    TlsChannel, Tunnels,
     guests::valid_guest,
     outbound_handshakes::HandshakeQueue,
-    tls_channel::{Identity, Passes},
+    tls_channel::{Passes, PeerIdentity},
 };
 use crate::lock;
 
@@ -46,22 +46,24 @@ enum Trust {
 }
 
 impl Tunnels {
-    fn trust(&self, identity: &Identity) -> Trust {
+    fn trust(&self, identity: &PeerIdentity) -> Trust {
         let Some(keyring) = self.keyring() else {
             return Trust::Doubtful;
         };
         let is_valid = match identity {
-            Identity::Shared(pair) => keyring.has_shared(*pair),
-            Identity::Unproven(host) | Identity::Host(host, _) if self.is_expelled(*host) => {
+            PeerIdentity::Shared(pair) => keyring.has_shared(*pair),
+            PeerIdentity::Unproven(host) | PeerIdentity::Host(host, _)
+                if self.is_expelled(*host) =>
+            {
                 return Trust::Expelled;
             }
             // The connection carries no data before its passes are checked.
-            Identity::Unproven(_) => true,
-            Identity::Host(host, passes) => keyring.accepts(*host, &lock(passes)),
-            Identity::Guest(guest) if self.guest_key(*guest).is_none() => {
+            PeerIdentity::Unproven(_) => true,
+            PeerIdentity::Host(host, passes) => keyring.accepts(*host, &lock(passes)),
+            PeerIdentity::Guest(guest) if self.guest_key(*guest).is_none() => {
                 return Trust::Expelled;
             }
-            Identity::Guest(_) => true,
+            PeerIdentity::Guest(_) => true,
         };
         if is_valid {
             Trust::Valid
@@ -70,7 +72,7 @@ impl Tunnels {
         }
     }
 
-    fn trust_of(&self, channel: &Channel) -> Trust {
+    fn trust_of(&self, channel: &TlsChannel) -> Trust {
         let identity = lock(&channel.peer).identity.clone();
         self.trust(&identity)
     }
@@ -88,7 +90,7 @@ impl Tunnels {
     ///
     /// # Errors
     /// `PermissionDenied` if its peer is not trusted.
-    pub(super) fn register(&self, channel: Channel) -> io::Result<Arc<Channel>> {
+    pub(super) fn register(&self, channel: TlsChannel) -> io::Result<Arc<TlsChannel>> {
         let channel = Arc::new(channel);
         lock(&self.channels).push(Arc::downgrade(&channel));
         // Check only after registering: an earlier key change has missed this connection, and a
@@ -98,11 +100,11 @@ impl Tunnels {
         Ok(channel)
     }
 
-    fn require_valid(&self, channel: &Channel) -> io::Result<()> {
+    fn require_valid(&self, channel: &TlsChannel) -> io::Result<()> {
         match self.trust_of(channel) {
             Trust::Valid => Ok(()),
-            Trust::Doubtful => Err(refusal("they have no common gossip key")),
-            Trust::Expelled => Err(refusal("the other host was expelled")),
+            Trust::Doubtful => Err(permission_denied("they have no common gossip key")),
+            Trust::Expelled => Err(permission_denied("the other host was expelled")),
         }
     }
 
@@ -110,9 +112,12 @@ impl Tunnels {
     ///
     /// # Errors
     /// `PermissionDenied` if the client is not trusted. Any other if the connection fails.
-    pub(in crate::builtin) async fn admit(&self, channel: Channel) -> io::Result<Arc<Channel>> {
+    pub(in crate::builtin) async fn admit(
+        &self,
+        channel: TlsChannel,
+    ) -> io::Result<Arc<TlsChannel>> {
         match self.check_passes(&channel).await {
-            Ok(true) => self.show_passes(&channel).await?,
+            Ok(true) => self.send_passes(&channel).await?,
             Ok(false) => {}
             Err(error) => {
                 // With unread data the close would be a reset, and the client would not learn that a retry is useless.
@@ -125,10 +130,10 @@ impl Tunnels {
     }
 
     /// Sends the passes of this host: their number, and then each.
-    pub(super) async fn show_passes(&self, channel: &Channel) -> io::Result<()> {
+    pub(super) async fn send_passes(&self, channel: &TlsChannel) -> io::Result<()> {
         let identity = lock(&channel.peer).identity.clone();
         let passes = self.keyring().map(|keyring| match identity {
-            Identity::Guest(guest) => keyring.passes_for(self.guest_key(guest).as_slice()),
+            PeerIdentity::Guest(guest) => keyring.passes_for(self.guest_key(guest).as_slice()),
             _ => keyring.passes(),
         });
         let passes = passes.unwrap_or_default();
@@ -141,13 +146,13 @@ impl Tunnels {
     ///
     /// # Errors
     /// `PermissionDenied` if the peer is not trusted, or refuses this host. Any other if the connection fails.
-    pub(super) async fn check_passes(&self, channel: &Channel) -> io::Result<bool> {
-        let Identity::Unproven(host) = lock(&channel.peer).identity else {
+    pub(super) async fn check_passes(&self, channel: &TlsChannel) -> io::Result<bool> {
+        let PeerIdentity::Unproven(host) = lock(&channel.peer).identity else {
             return Ok(false);
         };
         let [count] = read_array(channel).await?;
         if count == 0 {
-            return Err(refusal(
+            return Err(permission_denied(
                 "they have no common gossip key, or this host was expelled",
             ));
         }
@@ -158,12 +163,13 @@ impl Tunnels {
         // Only a client can be a guest, since guests serve nothing.
         let is_client = !lock(&channel.peer).is_server;
         if is_client && self.guest_key(host).is_some() {
-            lock(&channel.peer).identity = Identity::Guest(host);
+            lock(&channel.peer).identity = PeerIdentity::Guest(host);
             return Ok(true);
         }
-        lock(&channel.peer).identity = Identity::Host(host, Arc::new(Mutex::new(received.clone())));
+        lock(&channel.peer).identity =
+            PeerIdentity::Host(host, Arc::new(Mutex::new(received.clone())));
         self.require_valid(channel)?;
-        lock(&channel.peer).identity = Identity::Host(host, self.renew_passes(host, received));
+        lock(&channel.peer).identity = PeerIdentity::Host(host, self.renew_passes(host, received));
         Ok(true)
     }
 
@@ -178,19 +184,19 @@ impl Tunnels {
     }
 
     /// Applies a change of the keys or of the expelled hosts to the open connections.
-    pub(super) fn review(self: &Arc<Self>, have_keys_changed: bool) {
-        let mut to_call = BTreeMap::<SocketAddr, Vec<Weak<Channel>>>::new();
+    pub(super) fn revalidate_connections(self: &Arc<Self>, have_keys_changed: bool) {
+        let mut to_call = BTreeMap::<SocketAddr, Vec<Weak<TlsChannel>>>::new();
         for channel in self.open_channels() {
             let peer = lock(&channel.peer).clone();
             match self.trust(&peer.identity) {
-                Trust::Expelled => channel.cut(),
+                Trust::Expelled => channel.force_close(),
                 Trust::Doubtful => {
                     channel.retire();
                     let doubtful = to_call.entry(peer.address).or_default();
                     doubtful.push(Arc::downgrade(&channel));
                 }
                 Trust::Valid => {
-                    let has_host_key = !matches!(peer.identity, Identity::Shared(_));
+                    let has_host_key = !matches!(peer.identity, PeerIdentity::Shared(_));
                     if have_keys_changed && peer.is_server && has_host_key {
                         to_call.entry(peer.address).or_default();
                     }
@@ -204,7 +210,7 @@ impl Tunnels {
 
     /// Applies the expulsions and guests known to a newer proxy. The keys stay unchanged, since
     /// peers renew their passes only with that proxy.
-    pub(in crate::builtin) fn exclude(&self, later: &TunnelTrust) {
+    pub(in crate::builtin) fn apply_revocations(&self, later: &TunnelTrust) {
         let mut settings = lock(&self.settings);
         let trust = &mut Arc::make_mut(&mut settings).trust;
         let has_expelled = !later.expelled.is_subset(&trust.expelled);
@@ -214,16 +220,16 @@ impl Tunnels {
         for channel in self.open_channels() {
             let identity = lock(&channel.peer).identity.clone();
             // A peer without a host key may be the expelled one.
-            let is_suspect = has_expelled && matches!(identity, Identity::Shared(_));
+            let is_suspect = has_expelled && matches!(identity, PeerIdentity::Shared(_));
             if is_suspect || self.trust(&identity) == Trust::Expelled {
-                channel.cut();
+                channel.force_close();
             }
         }
     }
 
     /// Reconnects to a host until its `doubtful` connections are valid again, and closes those that
     /// are still invalid after the timeout.
-    async fn renew_trust(self: Arc<Self>, address: SocketAddr, doubtful: Vec<Weak<Channel>>) {
+    async fn renew_trust(self: Arc<Self>, address: SocketAddr, doubtful: Vec<Weak<TlsChannel>>) {
         let invalid = || {
             let open = doubtful.iter().filter_map(Weak::upgrade);
             Vec::from_iter(open.filter(|channel| self.trust_of(channel) != Trust::Valid))
@@ -232,13 +238,13 @@ impl Tunnels {
             let mut retries = Backoff::new(PROOF_RETRY_MIN, PROOF_RETRY_MAX);
             loop {
                 // A rejection is not final: the peer's proxy may get the same keys in a moment.
-                if let Ok(identity) = self.call(address).await {
-                    self.credit(&invalid(), &identity);
+                if let Ok(identity) = self.probe_identity(address).await {
+                    self.assign_identity(&invalid(), &identity);
                     if invalid().is_empty() {
                         return;
                     }
                 }
-                sleep_until(retries.delay()).await;
+                sleep_until(retries.next_deadline()).await;
             }
         };
         // Whether or not this times out, the connections are checked below.
@@ -247,11 +253,11 @@ impl Tunnels {
         if !invalid.is_empty() {
             tracing::info!(peer = %address, "closing tunnels of a host without a valid gossip key");
         }
-        invalid.iter().for_each(|channel| channel.cut());
+        invalid.iter().for_each(|channel| channel.force_close());
     }
 
     /// Makes a connection only to exchange passes. Returns the identity that the host at `address` has proved.
-    async fn call(&self, address: SocketAddr) -> io::Result<Identity> {
+    async fn probe_identity(&self, address: SocketAddr) -> io::Result<PeerIdentity> {
         let queue = HandshakeQueue::new();
         let channel = self.connect(address, &queue, PROOF_TIMEOUT).await?;
         self.check_passes(&channel).await?;
@@ -260,27 +266,27 @@ impl Tunnels {
 
     /// Assigns the identity that responded at their address to those `channels` that have no host
     /// key.
-    fn credit(&self, channels: &[Arc<Channel>], answer: &Identity) {
+    fn assign_identity(&self, channels: &[Arc<TlsChannel>], answer: &PeerIdentity) {
         // An upgraded host may vouch for its previous proxy. But after an expulsion, another host
         // at the same address could vouch for the expelled one.
         let has_expelled = !lock(&self.settings).trust.expelled.is_empty();
-        if has_expelled && matches!(answer, Identity::Host(..)) {
+        if has_expelled && matches!(answer, PeerIdentity::Host(..)) {
             return;
         }
         for channel in channels {
             let mut peer = lock(&channel.peer);
-            if matches!(peer.identity, Identity::Shared(_)) {
+            if matches!(peer.identity, PeerIdentity::Shared(_)) {
                 peer.identity = answer.clone();
             }
         }
     }
 }
 
-fn refusal(reason: &str) -> io::Error {
+fn permission_denied(reason: &str) -> io::Error {
     io::Error::new(ErrorKind::PermissionDenied, reason)
 }
 
-async fn read_array<const N: usize>(channel: &Channel) -> io::Result<[u8; N]> {
+async fn read_array<const N: usize>(channel: &TlsChannel) -> io::Result<[u8; N]> {
     let bytes = channel.read_array().await?;
     bytes.ok_or_else(|| ErrorKind::UnexpectedEof.into())
 }

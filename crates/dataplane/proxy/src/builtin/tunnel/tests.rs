@@ -4,7 +4,7 @@ use catalog::TunnelKey;
 use net::host_key::{KeyPair, derive_key};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::{tls_channel::Identity, *};
+use super::{tls_channel::PeerIdentity, *};
 
 /// A host without a `host_key` is like one of version 0.3.0.
 fn keyring(gossip_keys: &[&str], host_key: Option<u8>) -> Keyring {
@@ -22,14 +22,14 @@ fn shared_pair(gossip_key: &str) -> KeyPair {
 }
 
 /// Returns the identities that the client and the server see; `None` for a side whose handshake fails.
-async fn handshake(client: rustls::Connection, server: &Keyring) -> [Option<Identity>; 2] {
+async fn handshake(client: rustls::Connection, server: &Keyring) -> [Option<PeerIdentity>; 2] {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let near = TcpStream::connect(address).await.unwrap();
     let (far, peer) = listener.accept().await.unwrap();
     let (client, server) = tokio::join!(
-        Channel::establish(near, client, address),
-        Channel::establish(far, server.server().unwrap(), peer)
+        TlsChannel::establish(near, client, address),
+        TlsChannel::establish(far, server.server().unwrap(), peer)
     );
     [client, server].map(|side| Some(lock(&side.ok()?.peer).identity.clone()))
 }
@@ -43,9 +43,10 @@ async fn peer_without_a_host_key_needs_the_pair_of_a_common_key() {
         let mut outcomes = Vec::new();
         for client in client.clients() {
             let sides = handshake(client.unwrap(), &server).await;
-            outcomes.push(
-                sides.map(|side| matches!(side, Some(Identity::Shared(pair)) if pair == common)),
-            );
+            outcomes
+                .push(sides.map(
+                    |side| matches!(side, Some(PeerIdentity::Shared(pair)) if pair == common),
+                ));
         }
         assert_eq!(outcomes, [[false, false], [true, true]]);
     }
@@ -56,7 +57,7 @@ async fn hosts_with_host_keys_prove_those() {
     let client = keyring(&["key"], Some(1)).clients().next().unwrap();
     let sides = handshake(client.unwrap(), &keyring(&["key"], Some(2))).await;
     let proved = sides.map(|side| match side {
-        Some(Identity::Unproven(host)) => host,
+        Some(PeerIdentity::Unproven(host)) => host,
         other => panic!("{other:?}"),
     });
     assert_eq!(proved, [2, 1].map(|fill| host_pair(fill).fingerprint));
@@ -72,7 +73,7 @@ async fn server_rejects_a_client_without_a_private_key() {
         (&stranger, &member, false),
     ] {
         let [_, seen] = handshake(cluster.impostor(own, presented), &cluster).await;
-        let is_valid = matches!(seen, Some(Identity::Shared(pair)) if cluster.has_shared(pair));
+        let is_valid = matches!(seen, Some(PeerIdentity::Shared(pair)) if cluster.has_shared(pair));
         assert_eq!(is_valid, is_accepted);
     }
     let cluster = keyring(&["cluster"], Some(1));

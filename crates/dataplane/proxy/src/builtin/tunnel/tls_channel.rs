@@ -17,11 +17,11 @@ use std::{
 };
 
 use catalog::Fingerprint;
-use net::host_key::{Pass, peer_of};
+use net::host_key::{Pass, peer_fingerprint};
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
-use super::tls_config::HOSTS;
+use super::tls_config::ALPN_HOST_KEY;
 use crate::{
     builtin::nonblocking::{is_blocked, try_read},
     lock,
@@ -32,13 +32,13 @@ const DATA_BYTES_MAX: usize = 64 * 1024;
 /// Maximum number of bytes that one system call reads from the socket, and of data that one writes
 /// to it. Large, because each call costs extra work in the TCP stack of both hosts: for an ACK, or
 /// for a final partial segment.
-pub(in crate::builtin) const CALL_BYTES_MAX: usize = 4 * DATA_BYTES_MAX;
-const FRAMES_PER_CALL: usize = CALL_BYTES_MAX / DATA_BYTES_MAX;
+pub(in crate::builtin) const SYSCALL_BYTES_MAX: usize = 4 * DATA_BYTES_MAX;
+const FRAMES_PER_SYSCALL: usize = SYSCALL_BYTES_MAX / DATA_BYTES_MAX;
 /// Minimum size of a read from the socket.
 const READ_BYTES_MIN: usize = 4 * 1024;
 
 thread_local! {
-    static ENCRYPTED: RefCell<Box<[u8]>> = RefCell::new(vec![0; CALL_BYTES_MAX].into_boxed_slice());
+    static ENCRYPTED: RefCell<Box<[u8]>> = RefCell::new(vec![0; SYSCALL_BYTES_MAX].into_boxed_slice());
 }
 
 /// Frames without data. A receiver ignores those that it does not know.
@@ -55,12 +55,12 @@ enum Signal {
 
 /// Established TLS connection to another proxy.
 #[derive(Debug)]
-pub(in crate::builtin) struct Channel {
+pub(in crate::builtin) struct TlsChannel {
     tcp: TcpStream,
-    state: Mutex<State>,
+    state: Mutex<ChannelState>,
     pub(in crate::builtin) peer: Mutex<Peer>,
     /// Whether a stream may have changed the options of the socket.
-    pub(in crate::builtin) has_other_options: AtomicBool,
+    pub(in crate::builtin) has_custom_options: AtomicBool,
 }
 
 /// The other side of a connection.
@@ -70,12 +70,12 @@ pub(in crate::builtin) struct Peer {
     pub(in crate::builtin) address: SocketAddr,
     /// Whether the peer is the side that accepted the connection.
     pub(super) is_server: bool,
-    pub(super) identity: Identity,
+    pub(super) identity: PeerIdentity,
 }
 
 /// The key that a peer has proved.
 #[derive(Debug, Clone)]
-pub(super) enum Identity {
+pub(super) enum PeerIdentity {
     /// The key pair derived from a gossip key, which all hosts share.
     Shared(Fingerprint),
     /// A host key. The passes have yet to arrive.
@@ -89,7 +89,7 @@ pub(super) enum Identity {
 pub(super) type Passes = Arc<Mutex<Vec<Pass>>>;
 
 #[derive(Debug)]
-struct State {
+struct ChannelState {
     tls: rustls::Connection,
     /// Received bytes that are not decrypted yet; `None` if the TLS library has no plain text either.
     unread: Option<Vec<u8>>,
@@ -114,7 +114,7 @@ struct FrameReader {
     is_acknowledgement_due: bool,
 }
 
-impl Channel {
+impl TlsChannel {
     /// Completes the TLS handshake with the proxy at `address`. This identifies the peer, but does
     /// not check that it is trusted.
     ///
@@ -144,20 +144,20 @@ impl Channel {
                 return Err(io::Error::new(ErrorKind::PermissionDenied, error));
             }
         }
-        let key = peer_of(&tls).ok_or(ErrorKind::PermissionDenied)?;
+        let key = peer_fingerprint(&tls).ok_or(ErrorKind::PermissionDenied)?;
         let peer = Peer {
             address,
             is_server: matches!(tls, rustls::Connection::Client(_)),
             identity: match tls.alpn_protocol() {
-                Some(HOSTS) => Identity::Unproven(key),
-                _ => Identity::Shared(key),
+                Some(ALPN_HOST_KEY) => PeerIdentity::Unproven(key),
+                _ => PeerIdentity::Shared(key),
             },
         };
         Ok(Self {
             tcp,
             peer: Mutex::new(peer),
-            has_other_options: AtomicBool::new(false),
-            state: Mutex::new(State {
+            has_custom_options: AtomicBool::new(false),
+            state: Mutex::new(ChannelState {
                 tls,
                 unread: Some(Vec::new()),
                 frames: FrameReader::default(),
@@ -175,7 +175,7 @@ impl Channel {
 
     /// Like [`Self::tcp`], for a caller that may change options, which the next stream must not inherit.
     pub(in crate::builtin) fn tcp_for_options(&self) -> &TcpStream {
-        self.has_other_options.store(true, Relaxed);
+        self.has_custom_options.store(true, Relaxed);
         &self.tcp
     }
 
@@ -186,7 +186,7 @@ impl Channel {
         let mut count = unread.map_or(Ok(0), |unread| state.decrypt(&unread, buffer))?;
         while count == 0 && !state.frames.has_ended {
             count = ENCRYPTED.with_borrow_mut(|encrypted| {
-                let room = buffer.len().clamp(READ_BYTES_MIN, CALL_BYTES_MAX);
+                let room = buffer.len().clamp(READ_BYTES_MIN, SYSCALL_BYTES_MAX);
                 match try_read(&self.tcp, &mut encrypted[..room])? {
                     0 => Err(ErrorKind::ConnectionReset.into()),
                     received => state.decrypt(&encrypted[..received], buffer),
@@ -241,7 +241,7 @@ impl Channel {
             return Err(ErrorKind::BrokenPipe.into());
         }
         try_flush(&mut state.tls, &self.tcp)?;
-        let data = &bytes[..bytes.len().min(CALL_BYTES_MAX)];
+        let data = &bytes[..bytes.len().min(SYSCALL_BYTES_MAX)];
         if !data.is_empty() {
             state.send_data(data, &self.tcp)?;
             state.sent_bytes = state.sent_bytes.saturating_add(data.len());
@@ -289,7 +289,7 @@ impl Channel {
     }
 
     /// Makes the connection fail in the task that uses it.
-    pub(super) fn cut(&self) {
+    pub(super) fn force_close(&self) {
         self.abort();
         // Errors only mean that the connection has already failed.
         let _ = self.tcp.set_zero_linger();
@@ -313,7 +313,7 @@ impl Channel {
     }
 
     /// Returns whether the connection is open, is not retired, and has nothing to read.
-    pub(in crate::builtin) fn is_quiet(&self) -> bool {
+    pub(in crate::builtin) fn is_reusable(&self) -> bool {
         is_blocked(&self.try_read(&mut [0])) && !self.is_retired()
     }
 
@@ -356,7 +356,7 @@ impl Channel {
     }
 }
 
-impl State {
+impl ChannelState {
     /// Decrypts data until `buffer` is full or the stream ends, and keeps the rest of `encrypted`.
     fn decrypt(&mut self, mut encrypted: &[u8], buffer: &mut [u8]) -> io::Result<usize> {
         let mut filled = 0;
@@ -389,10 +389,10 @@ impl State {
         }
     }
 
-    /// Sends at most [`CALL_BYTES_MAX`] in frames.
+    /// Sends at most [`SYSCALL_BYTES_MAX`] in frames.
     fn send_data(&mut self, data: &[u8], tcp: &TcpStream) -> io::Result<()> {
-        let mut headers = [[0; 4]; FRAMES_PER_CALL];
-        let mut frames = [[IoSlice::new(&[]); 2]; FRAMES_PER_CALL];
+        let mut headers = [[0; 4]; FRAMES_PER_SYSCALL];
+        let mut frames = [[IoSlice::new(&[]); 2]; FRAMES_PER_SYSCALL];
         let parts = data.chunks(DATA_BYTES_MAX);
         let count = parts.len();
         for ((part, header), frame) in parts.zip(&mut headers).zip(&mut frames) {

@@ -1,7 +1,7 @@
 //! TLS settings by which two proxies prove to each other who they are. The handshake selects one of two protocols:
 //!
-//! - [`HOSTS`]: each side proves its host key, and then shows its passes: see [`super::peer_trust`].
-//! - [`SHARED`], if one side has no host key, as in version 0.3.0. Each gossip key yields one key pair, the same on all hosts.
+//! - [`ALPN_HOST_KEY`]: each side proves its host key, and then shows its passes: see [`super::peer_trust`].
+//! - [`ALPN_SHARED_KEY`], if one side has no host key, as in version 0.3.0. Each gossip key yields one key pair, the same on all hosts.
 //!   The client asks for one by the server name, and both sides prove it.
 //!
 //! A client chooses its key before it learns the protocol. So a server with a host key adds a hint
@@ -21,8 +21,8 @@ use rustls::{
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Names of the protocols, for ALPN.
-pub(super) const HOSTS: &[u8] = b"sidecar-tunnel/2";
-const SHARED: &[u8] = b"sidecar-tunnel/1";
+pub(super) const ALPN_HOST_KEY: &[u8] = b"sidecar-tunnel/2";
+const ALPN_SHARED_KEY: &[u8] = b"sidecar-tunnel/1";
 /// Hint of a server with a host key: the name `CN=host` in DER.
 const HOST_HINT: &[u8] = b"\x30\x0f\x31\x0d\x30\x0b\x06\x03\x55\x04\x03\x0c\x04host";
 
@@ -61,8 +61,11 @@ impl Keyring {
             shared: keys.iter().map(KeyPair::new).map(named).collect(),
         });
         let (protocols, hints): (&[&[u8]], _) = match host_key {
-            Some(_) => (&[HOSTS, SHARED], vec![HOST_HINT.to_vec().into()]),
-            None => (&[SHARED], Vec::new()),
+            Some(_) => (
+                &[ALPN_HOST_KEY, ALPN_SHARED_KEY],
+                vec![HOST_HINT.to_vec().into()],
+            ),
+            None => (&[ALPN_SHARED_KEY], Vec::new()),
         };
         let mut clients = Vec::new();
         for (name, shared) in pairs.shared.clone() {
@@ -122,7 +125,7 @@ impl Keyring {
 impl ResolvesServerCert for ServerPairs {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         if let Some(host) = &self.host
-            && hello.alpn()?.any(|protocol| protocol == HOSTS)
+            && hello.alpn()?.any(|protocol| protocol == ALPN_HOST_KEY)
         {
             return Some(host.certified.clone());
         }

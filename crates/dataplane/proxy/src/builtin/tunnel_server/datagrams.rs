@@ -11,12 +11,12 @@ use tokio::{io::Interest, net::UdpSocket, task::coop};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::builtin::{
-    limits::udp_sessions::Seat,
-    proxy_state::Shared,
+    limits::udp_sessions::SessionSlot,
+    proxy_state::ProxyState,
     tcp::copy::byte_counters,
     tunnel::{
-        Channel,
-        datagrams::{Queue, exchange},
+        TlsChannel,
+        datagrams::{MessageQueue, exchange},
     },
     udp::{connect, is_refusal, receive, send, take_error},
     upstream::Upstream,
@@ -27,18 +27,18 @@ use crate::builtin::{
 struct InstanceSocket {
     destination: routes::Destination,
     socket: UdpSocket,
-    seat: Seat,
+    seat: SessionSlot,
 }
 
 /// Server side: gives each session of a stream a socket to the instance, until the client ends the stream. The client does
 /// not learn of an eviction: the next datagram of that session gets a new socket.
 pub(super) async fn serve(
-    channel: &Channel,
+    channel: &TlsChannel,
     tag: u64,
     upstream: &Arc<Upstream>,
-    shared: &Arc<Shared>,
+    shared: &Arc<ProxyState>,
 ) -> io::Result<()> {
-    let (queue, address) = (Arc::<Queue>::default(), upstream.destination.address);
+    let (queue, address) = (Arc::<MessageQueue>::default(), upstream.destination.address);
     // The task of a session owns its socket.
     let mut sessions = HashMap::<u32, (Weak<InstanceSocket>, AbortOnDropHandle<()>)>::new();
     let deliver = |number, datagram: Option<&[u8]>| {
@@ -83,8 +83,8 @@ pub(super) async fn serve(
 async fn relay_replies(
     session: Arc<InstanceSocket>,
     number: u32,
-    queue: Arc<Queue>,
-    shared: Arc<Shared>,
+    queue: Arc<MessageQueue>,
+    shared: Arc<ProxyState>,
 ) {
     let InstanceSocket { socket, seat, .. } = &*session;
     let pass = |reply: &[u8]| {

@@ -19,13 +19,13 @@ use tokio::{net::TcpStream, time::timeout};
 
 use super::{
     link::{Link, Socket},
-    metrics::port_counters::{PortCounters, Tally},
-    proxy_state::{Shared, wait_for_turn},
+    metrics::port_counters::{CountGuard, PortCounters},
+    proxy_state::{ProxyState, acquire_client_permit},
     socket_options::set_socket_options,
     tcp::{connection, copy},
     tunnel::{
-        Channel, Request, Verdict,
-        handshake_slots::{Slot, Stage},
+        StreamRequest, StreamResponse, TlsChannel,
+        handshake_slots::{HandshakeSlot, HandshakeStage},
         outbound,
     },
     upstream::Upstream,
@@ -37,28 +37,33 @@ const TLS_HANDSHAKE: u8 = 0x16;
 /// Time limit of a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Lower bound for the length of a TLS ClientHello.
-const GREETING_BYTES_MIN: usize = 64;
+const CLIENT_HELLO_BYTES_MIN: usize = 64;
 /// Maximum idle time of a connection; longer than that of the client, which should close it.
 const IDLE_TIME_MAX: Duration = outbound::IDLE_TIME_MAX.saturating_add(Duration::from_secs(60));
 
 /// Passes connections that arrive at the gossip port to the built-in proxy's tunnel server.
 #[derive(Debug, Clone)]
-pub struct Acceptor(pub(super) Arc<Shared>);
+pub struct TunnelAcceptor(pub(super) Arc<ProxyState>);
 
-impl Acceptor {
+impl TunnelAcceptor {
     /// Waits for a handshake slot, and then serves a connection in the background. Resets it if it
     /// is not a tunnel.
     pub async fn accept(&self, tcp: TcpStream) {
         let Ok(ip) = tcp.peer_addr().map(|peer| peer.ip().to_canonical()) else {
             return;
         };
-        let slot = self.0.tunnels.handshakes.acquire(ip, stage(&tcp)).await;
+        let slot = self
+            .0
+            .tunnels
+            .handshakes
+            .acquire(ip, peek_stage(&tcp))
+            .await;
         self.spawn(tcp, ip, slot);
     }
 
     /// Spawns the task of a connection. Separate from [`Self::accept`] because an `async fn` is
     /// compiled in the crate that awaits it, which is optimised for size.
-    fn spawn(&self, tcp: TcpStream, ip: IpAddr, slot: Slot) {
+    fn spawn(&self, tcp: TcpStream, ip: IpAddr, slot: HandshakeSlot) {
         let shared = self.0.clone();
         let evicted = slot.evicted.clone();
         self.0.connections.spawn(async move {
@@ -80,26 +85,26 @@ impl Acceptor {
 
     /// Closes the tunnels of peers that `trust` no longer allows. For a proxy that gets no further
     /// routes.
-    pub fn exclude(&self, trust: &catalog::TunnelTrust) {
-        self.0.tunnels.exclude(trust);
+    pub fn apply_revocations(&self, trust: &catalog::TunnelTrust) {
+        self.0.tunnels.apply_revocations(trust);
     }
 }
 
 /// Determines the handshake stage by peeking at a connection that has not been read yet.
-fn stage(tcp: &TcpStream) -> Stage {
+fn peek_stage(tcp: &TcpStream) -> HandshakeStage {
     // Peek directly, since tokio may not have noticed yet that the socket is readable.
-    match SockRef::from(tcp).peek(&mut [MaybeUninit::uninit(); GREETING_BYTES_MIN]) {
-        Ok(GREETING_BYTES_MIN) => Stage::Greeted,
-        _ => Stage::Silent,
+    match SockRef::from(tcp).peek(&mut [MaybeUninit::uninit(); CLIENT_HELLO_BYTES_MIN]) {
+        Ok(CLIENT_HELLO_BYTES_MIN) => HandshakeStage::Greeted,
+        _ => HandshakeStage::Silent,
     }
 }
 
 async fn establish(
     tcp: TcpStream,
     ip: IpAddr,
-    mut slot: Slot,
-    shared: &Shared,
-) -> Option<Arc<Channel>> {
+    mut slot: HandshakeSlot,
+    shared: &ProxyState,
+) -> Option<Arc<TlsChannel>> {
     let tunnels = &shared.tunnels;
     let mut first = [0];
     tcp.peek(&mut first).await.ok()?;
@@ -110,9 +115,9 @@ async fn establish(
     // A proxy that has just started may not have its keys yet.
     let mut keyring_rx = tunnels.keyring_tx.subscribe();
     let keyring = keyring_rx.wait_for(Option::is_some).await.ok()?.clone()?;
-    slot.advance(stage(&tcp));
+    slot.advance(peek_stage(&tcp));
     set_socket_options(&tcp, None);
-    let admitted = match Channel::establish(tcp, keyring.server().ok()?, (ip, 0).into()).await {
+    let admitted = match TlsChannel::establish(tcp, keyring.server().ok()?, (ip, 0).into()).await {
         Ok(channel) => tunnels.admit(channel).await,
         Err(error) => Err(error),
     };
@@ -127,18 +132,18 @@ async fn establish(
 }
 
 /// Serves one stream after the other.
-async fn serve(channel: &Channel, shared: &Arc<Shared>) -> io::Result<()> {
+async fn serve(channel: &TlsChannel, shared: &Arc<ProxyState>) -> io::Result<()> {
     let tunnels = &shared.tunnels;
     // The first request follows the handshake at once.
     let mut idle_timeout = HANDSHAKE_TIMEOUT;
     let mut retiring = pin!(shared.retiring.cancelled());
     let mut cut_off = pin!(shared.cut_off.cancelled());
     loop {
-        let idle = Tally::new(&tunnels.idle_inbound);
+        let idle = CountGuard::new(&tunnels.idle_inbound);
         let request = tokio::select! {
             biased;
             () = &mut retiring => return Ok(()),
-            request = timeout(idle_timeout, channel.read_array()) => request??.map(Request::decode),
+            request = timeout(idle_timeout, channel.read_array()) => request??.map(StreamRequest::decode),
         };
         drop(idle);
         // A retired connection, such as one whose key is no longer valid, gets no further stream.
@@ -175,16 +180,16 @@ async fn serve(channel: &Channel, shared: &Arc<Shared>) -> io::Result<()> {
 }
 
 /// Connects a stream to the port with this `tag`, or refuses it.
-async fn serve_stream(channel: &Channel, tag: u64, shared: &Arc<Shared>) -> io::Result<()> {
+async fn serve_stream(channel: &TlsChannel, tag: u64, shared: &Arc<ProxyState>) -> io::Result<()> {
     let counts = &shared.tunnels.counts;
     counts.total.fetch_add(1, Relaxed);
     let target = shared.tunnel_targets.get(tag);
     let Some((protocol, upstream)) = target.filter(|_| shared.tunnels.may_use(channel, tag)) else {
-        return refuse(channel, counts, Verdict::Unknown).await;
+        return refuse(channel, counts, StreamResponse::Unknown).await;
     };
     let (destination, connect_timeout) = (upstream.destination, shared.limits.connect_timeout_last);
     let connecting = async {
-        let permit = wait_for_turn(destination.address, shared).await;
+        let permit = acquire_client_permit(destination.address, shared).await;
         let instance = match (destination.tunnel, protocol) {
             // A stream of UDP sessions is forwarded like any other. Boxed, as in
             // `connection::dial`.
@@ -203,29 +208,33 @@ async fn serve_stream(channel: &Channel, tag: u64, shared: &Arc<Shared>) -> io::
         Ok::<_, io::Error>((permit, instance))
     };
     let Ok(Ok((_permit, instance))) = timeout(connect_timeout, connecting).await else {
-        return refuse(channel, counts, Verdict::Refused).await;
+        return refuse(channel, counts, StreamResponse::Refused).await;
     };
-    let _open = Tally::new(&counts.open);
+    let _open = CountGuard::new(&counts.open);
     match instance {
         Some(instance) => relay(channel, &instance, &upstream, shared).await,
         None => {
-            channel.write(&[Verdict::Connected as u8]).await?;
+            channel.write(&[StreamResponse::Connected as u8]).await?;
             Box::pin(datagrams::serve(channel, tag, &upstream, shared)).await
         }
     }
 }
 
-async fn refuse(channel: &Channel, counts: &PortCounters, verdict: Verdict) -> io::Result<()> {
+async fn refuse(
+    channel: &TlsChannel,
+    counts: &PortCounters,
+    verdict: StreamResponse,
+) -> io::Result<()> {
     counts.unserved.fetch_add(1, Relaxed);
     channel.write(&[verdict as u8]).await
 }
 
 /// Relays a stream until both sides have closed their half. Any other end resets the connection to the instance.
 async fn relay(
-    channel: &Channel,
+    channel: &TlsChannel,
     link: &Link,
     upstream: &Upstream,
-    shared: &Shared,
+    shared: &ProxyState,
 ) -> io::Result<()> {
     struct ResetOnDrop<'a>(Option<Socket<'a>>);
     impl Drop for ResetOnDrop<'_> {
@@ -239,7 +248,7 @@ async fn relay(
     let instance = link.socket();
     // A guard, since this future is dropped when connections are cut off.
     let mut unfinished = ResetOnDrop(Some(instance));
-    client.write(&[Verdict::Connected as u8]).await?;
+    client.write(&[StreamResponse::Connected as u8]).await?;
     link.set_options(None);
     let counts = &shared.tunnels.counts;
     let mut copying = pin!(copy::copy_bidirectional(

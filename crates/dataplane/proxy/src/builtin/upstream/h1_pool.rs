@@ -13,7 +13,7 @@ use std::{
 
 use super::Upstream;
 use crate::{
-    builtin::{link::Link, socket_options::REST_DELAY},
+    builtin::{link::Link, socket_options::KEEPALIVE_RELAX_DELAY},
     lock,
 };
 
@@ -36,12 +36,12 @@ const LOGIN_TIME_MAX: Duration = Duration::from_secs(3600);
 /// Connection-based authentication (NTLM, Negotiate) of a client at an endpoint. Only this client's
 /// requests use the connection, which is closed when this value is dropped.
 #[derive(Debug)]
-pub(in crate::builtin) struct Login {
+pub(in crate::builtin) struct ConnectionAuth {
     pub(in crate::builtin) upstream: Arc<Upstream>,
     pub(in crate::builtin) number: u64,
 }
 
-impl Drop for Login {
+impl Drop for ConnectionAuth {
     fn drop(&mut self) {
         let number = Some(self.number);
         self.upstream.h1_pool.close(|link| link.login == number);
@@ -60,7 +60,7 @@ struct IdleConnection {
     /// Time until which the connection may get a request that cannot be retried.
     safe_until: Instant,
     /// Time at which to switch to infrequent keep-alive probes; `None` once that is done.
-    rests_from: Option<Instant>,
+    relax_keepalive_at: Option<Instant>,
     login: Option<u64>,
 }
 
@@ -81,7 +81,7 @@ impl IdleConnection {
             safe_until: now + sure,
             // An authenticated connection gets non-retryable requests at any age, so it keeps the
             // frequent probes that detect a dead peer.
-            rests_from: Some(now + login.map_or(REST_DELAY, |_| most)),
+            relax_keepalive_at: Some(now + login.map_or(KEEPALIVE_RELAX_DELAY, |_| most)),
             login,
         }
     }
@@ -112,8 +112,8 @@ impl H1Pool {
             }
             let link = links.remove(at);
             drop(links);
-            if now <= link.until && link.stream.is_quiet() {
-                if link.rests_from.is_none() {
+            if now <= link.until && link.stream.is_reusable() {
+                if link.relax_keepalive_at.is_none() {
                     link.stream.set_options(Some(unheard_max));
                 }
                 return Some(link.stream);
@@ -159,9 +159,13 @@ impl H1Pool {
     /// Closes connections that the endpoint has closed or that have expired, and relaxes the
     /// keep-alive of the others when due.
     pub(in crate::builtin) fn sweep(&self, now: Instant) {
-        self.close(|link| now > link.until || !link.stream.is_quiet());
+        self.close(|link| now > link.until || !link.stream.is_reusable());
         for link in lock(&self.links).iter_mut() {
-            if link.rests_from.take_if(|from| *from <= now).is_some() {
+            if link
+                .relax_keepalive_at
+                .take_if(|from| *from <= now)
+                .is_some()
+            {
                 link.stream.set_options(None);
             }
         }
@@ -190,7 +194,7 @@ mod tests {
         links.put(stream, None, KeepAlive(None), now, &upstream);
         links.sweep(now);
         assert_eq!(probe_secs(), 5);
-        let later = now + REST_DELAY;
+        let later = now + KEEPALIVE_RELAX_DELAY;
         links.sweep(later);
         assert_eq!(probe_secs(), 60);
         assert!(links.take(later, false, None, UNHEARD_MAX).is_some());

@@ -20,34 +20,34 @@ use h2::client::SendRequest;
 use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit};
 
 use super::Upstream;
-use crate::{builtin::limits::client_capacity::Capacity, lock};
+use crate::{builtin::limits::client_capacity::ClientCapacity, lock};
 
 /// Maximum idle time of a connection.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 /// Maximum idle time of a connection after its client has disconnected. A firewall may have dropped
 /// its state for an older one, and a request that is lost that way often cannot be retried.
-const FREE_TIME_MAX: Duration = Duration::from_secs(1);
+const UNOWNED_IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// An HTTP/2 client in its role as the owner of connections to endpoints.
 #[derive(Debug, Default)]
-pub(in crate::builtin) struct LinkOwner {
+pub(in crate::builtin) struct ConnectionOwner {
     /// Locked while a connection is opened, so that the client's other requests use the same one.
-    pub(in crate::builtin) turn: tokio::sync::Mutex<()>,
+    pub(in crate::builtin) connect_lock: tokio::sync::Mutex<()>,
     /// Locked while a request uses the HTTP/1.1 connection that the client's own permit includes.
-    first: Arc<tokio::sync::Mutex<()>>,
+    own_permit: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// Permit for an HTTP/1.1 connection to an endpoint: the client's own, or a further one.
 pub(in crate::builtin) type H1Permit = Either<OwnedMutexGuard<()>, [OwnedSemaphorePermit; 2]>;
 
-impl LinkOwner {
+impl ConnectionOwner {
     /// Waits until a request of the client may use an HTTP/1.1 connection. The client's own permit serves its requests
     /// one after the other even if no further permit is free.
-    pub(in crate::builtin) async fn acquire_h1(&self, capacity: &Capacity) -> H1Permit {
+    pub(in crate::builtin) async fn acquire_h1(&self, capacity: &ClientCapacity) -> H1Permit {
         tokio::select! {
             biased;
-            first = self.first.clone().lock_owned() => Either::Left(first),
-            Some(further) = capacity.acquire_further() => Either::Right(further),
+            first = self.own_permit.clone().lock_owned() => Either::Left(first),
+            Some(further) = capacity.acquire_extra_connection() => Either::Right(further),
         }
     }
 }
@@ -70,12 +70,12 @@ struct H2Connection {
     sender: SendRequest<Bytes>,
     /// Requests in flight.
     requests: Arc<AtomicUsize>,
-    client: Weak<LinkOwner>,
+    client: Weak<ConnectionOwner>,
     used: Instant,
 }
 
 /// Result of a lookup that makes a new connection unnecessary.
-pub(in crate::builtin) enum Known {
+pub(in crate::builtin) enum PoolLookup {
     /// An open connection has capacity for the request.
     Stream(ReservedStream),
     /// The endpoint does not support HTTP/2.
@@ -101,7 +101,7 @@ impl H2Connection {
         !matches!(self.sender.poll_ready(&mut cx), Poll::Ready(Err(_)))
     }
 
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.requests.load(Acquire) < self.sender.current_max_send_streams()
     }
 
@@ -123,7 +123,7 @@ impl H2Pool {
         &self,
         sender: Result<SendRequest<Bytes>, Duration>,
         requests: Arc<AtomicUsize>,
-        client: &Arc<LinkOwner>,
+        client: &Arc<ConnectionOwner>,
         upstream: &Upstream,
     ) -> Option<ReservedStream> {
         let now = Instant::now();
@@ -150,24 +150,24 @@ impl H2Pool {
     }
 
     /// Looks for a connection for a request of `client`. Returns `None` if it has to open one.
-    pub(in crate::builtin) fn known(&self, client: &Arc<LinkOwner>) -> Option<Known> {
+    pub(in crate::builtin) fn lookup(&self, client: &Arc<ConnectionOwner>) -> Option<PoolLookup> {
         let now = Instant::now();
         let mut state = lock(&self.state);
         if state.http1_only_until.is_some_and(|until| now < until) {
-            return Some(Known::Http1Only);
+            return Some(PoolLookup::Http1Only);
         }
         state.links.retain_mut(H2Connection::is_open);
         let is_own = |link: &&mut H2Connection| link.client.as_ptr() == Arc::as_ptr(client);
         let own = state.links.iter_mut().filter(is_own);
-        if let Some(link) = own.into_iter().find(|link| link.has_room()) {
-            return Some(Known::Stream(link.reserve(now)));
+        if let Some(link) = own.into_iter().find(|link| link.has_capacity()) {
+            return Some(PoolLookup::Stream(link.reserve(now)));
         }
         let is_free = |link: &&mut H2Connection| {
             link.client.strong_count() == 0 && link.requests.load(Acquire) == 0
         };
         let link = state.links.iter_mut().find(is_free)?;
         link.client = Arc::downgrade(client);
-        Some(Known::Stream(link.reserve(now)))
+        Some(PoolLookup::Stream(link.reserve(now)))
     }
 
     /// Closes the connections to new requests. Requests in flight are completed.
@@ -185,7 +185,7 @@ impl H2Pool {
                 link.used = now;
             }
             let idle_max = match link.client.strong_count() {
-                0 => FREE_TIME_MAX,
+                0 => UNOWNED_IDLE_TIME_MAX,
                 _ => IDLE_TIME_MAX,
             };
             link.is_open() && (is_used || waited <= idle_max)

@@ -18,11 +18,11 @@ use routes::Destination;
 use tokio::net::TcpStream;
 
 use self::{h1_pool::H1Pool, h2_pool::H2Pool};
-use self::{silence::Silence, source_ports::SourcePorts};
+use self::{silence::Reachability, source_ports::SourcePorts};
 use super::{
     cancel_flag::CancelFlag,
-    metrics::{call_meter::Holder, requests::RequestMetrics},
-    tunnel::datagrams::CarrierSlot,
+    metrics::{call_meter::CurrentInstance, requests::RequestMetrics},
+    tunnel::datagrams::DatagramStreamSlot,
 };
 use crate::{calls::InstanceName, lock, lost_host_signs::is_host_silent};
 
@@ -48,15 +48,15 @@ pub(super) struct Upstream {
     pub(super) requests: RequestMetrics,
     /// The instance at this address, for which calls are counted. `None` on the server side of a
     /// tunnel, which counts no calls.
-    pub(super) holder: Mutex<Option<Holder>>,
+    pub(super) instance: Mutex<Option<CurrentInstance>>,
     /// Idle HTTP/1.1 connections.
     pub(super) h1_pool: H1Pool,
     /// HTTP/2 connections.
     pub(super) h2_pool: H2Pool,
     /// Stream for UDP sessions, if the endpoint is behind a tunnel.
-    pub(super) carrier: CarrierSlot,
+    pub(super) datagram_stream: DatagramStreamSlot,
     pub(super) source_ports: SourcePorts,
-    pub(super) silence: Silence,
+    pub(super) silence: Reachability,
     /// Token of its instance, if its route has a [`routes::Balancing`].
     token: AtomicU64,
     /// See [`Self::close_key`]; 0 without one.
@@ -71,7 +71,7 @@ pub(super) struct Upstream {
     pub(super) retired: CancelFlag,
     /// Time and result of the last probe of whether the host is unresponsive. Locked during a
     /// probe.
-    host: tokio::sync::Mutex<Option<(Instant, bool)>>,
+    host_probe: tokio::sync::Mutex<Option<(Instant, bool)>>,
 }
 
 impl Upstream {
@@ -86,12 +86,12 @@ impl Upstream {
             sent_bytes: AtomicU64::new(0),
             received_bytes: AtomicU64::new(0),
             requests: RequestMetrics::default(),
-            holder: Mutex::default(),
+            instance: Mutex::default(),
             h1_pool: H1Pool::default(),
             h2_pool: H2Pool::default(),
-            carrier: CarrierSlot::default(),
+            datagram_stream: DatagramStreamSlot::default(),
             source_ports: SourcePorts::default(),
-            silence: Silence::default(),
+            silence: Reachability::default(),
             token: AtomicU64::new(0),
             close_key: AtomicU64::new(0),
             got_close_key: CancelFlag::default(),
@@ -99,7 +99,7 @@ impl Upstream {
             created,
             heard_millis: AtomicU64::new(0),
             retired: CancelFlag::default(),
-            host: tokio::sync::Mutex::default(),
+            host_probe: tokio::sync::Mutex::default(),
         }
     }
 
@@ -107,7 +107,7 @@ impl Upstream {
     /// result.
     pub(super) async fn is_host_silent(&self, limit: Duration) -> bool {
         let requested = Instant::now();
-        let mut host = self.host.lock().await;
+        let mut host = self.host_probe.lock().await;
         if let Some((tried, is_silent)) = *host
             && tried >= requested
         {
@@ -133,14 +133,14 @@ impl Upstream {
     }
 
     /// Attributes future calls to this endpoint to the instance `name`.
-    pub(super) fn set_holder(&self, name: InstanceName) {
-        let mut holder = lock(&self.holder);
+    pub(super) fn set_instance(&self, name: InstanceName) {
+        let mut holder = lock(&self.instance);
         if holder.as_ref().is_none_or(|holder| holder.name != name) {
-            *holder = Some(Holder { name, meter: None });
+            *holder = Some(CurrentInstance { name, meter: None });
         }
     }
 
-    pub(super) fn identify(&self, token: u64, close_key: Option<u64>) {
+    pub(super) fn set_identity(&self, token: u64, close_key: Option<u64>) {
         self.token.store(token, Relaxed);
         self.close_key.store(close_key.unwrap_or(0), Relaxed);
         if close_key.is_some() {
@@ -164,7 +164,8 @@ impl Upstream {
 
     /// Records a sign of life: an accepted connection or a response.
     pub(super) fn record_contact(&self, now: Instant) {
-        self.heard_millis.store(millis(self.created, now), Relaxed);
+        self.heard_millis
+            .store(millis_between(self.created, now), Relaxed);
     }
 
     /// Returns the time of the last sign of life, or else of the endpoint's creation, when it had
@@ -177,7 +178,7 @@ impl Upstream {
     pub(super) fn record_response(&self, status: u16, after: Duration, now: Instant) {
         self.record_contact(now);
         self.requests.record_response(status, after);
-        self.latency.learn(after, now);
+        self.latency.record(after, now);
     }
 
     /// Expected duration of the next request, for comparison with an endpoint of another weight: the latency,
@@ -199,7 +200,7 @@ pub(super) async fn wait_for_host_loss(stream: &TcpStream, upstream: &Upstream) 
     std::future::pending::<()>().await;
 }
 
-fn millis(start: Instant, now: Instant) -> u64 {
+fn millis_between(start: Instant, now: Instant) -> u64 {
     let since = now.saturating_duration_since(start);
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
@@ -223,16 +224,17 @@ impl Latency {
     }
 
     /// Adds a sample. Concurrent samples may overwrite each other, which does not matter to an average.
-    fn learn(&self, sample: Duration, now: Instant) {
+    fn record(&self, sample: Duration, now: Instant) {
         let sample = u64::try_from(sample.as_micros()).unwrap_or(u64::MAX);
         let average = self.micros.load(Relaxed);
         let average = average - average / LATENCY_WEIGHT + sample / LATENCY_WEIGHT;
         self.micros.store(average, Relaxed);
-        self.learned_millis.store(millis(self.start, now), Relaxed);
+        self.learned_millis
+            .store(millis_between(self.start, now), Relaxed);
     }
 
     fn micros(&self, now: Instant) -> u64 {
-        let age = millis(self.start, now).saturating_sub(self.learned_millis.load(Relaxed));
+        let age = millis_between(self.start, now).saturating_sub(self.learned_millis.load(Relaxed));
         let halvings = u128::from(age) / LATENCY_HALF_LIFE.as_millis();
         let faded = self.micros.load(Relaxed) >> halvings.min(63);
         faded.max(LATENCY_FLOOR_MICROS)
@@ -272,10 +274,10 @@ mod tests {
         let start = Instant::now();
         let latency = Latency::new(start);
         assert_eq!(latency.micros(start), LATENCY_FLOOR_MICROS);
-        latency.learn(Duration::from_millis(160), start);
+        latency.record(Duration::from_millis(160), start);
         assert_eq!(latency.micros(start), 37_500, "an eighth of the way");
         for _ in 0..100 {
-            latency.learn(Duration::from_millis(160), start);
+            latency.record(Duration::from_millis(160), start);
         }
         let learned = latency.micros(start);
         assert!((159_900..=160_000).contains(&learned), "{learned}");

@@ -18,7 +18,7 @@ use catalog::SILENCE_GRACE;
 use crate::lock;
 
 /// Time without an attempt after which the next failure counts as a new outage.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
+const NEW_OUTAGE_AFTER: Duration = Duration::from_secs(60);
 /// A connect that takes this long has probably hit a network interruption.
 pub(in crate::builtin) const SLOW_CONNECT: Duration = Duration::from_millis(500);
 /// Time in which a returning host and its peers exchange their records, and a check runs again.
@@ -26,15 +26,15 @@ const ROLE_SYNC_TIME: Duration = Duration::from_secs(3);
 
 /// Reachability of the host of one endpoint.
 #[derive(Debug, Default)]
-pub(in crate::builtin) struct Silence {
+pub(in crate::builtin) struct Reachability {
     /// Whether the endpoint's service has primary and standby roles.
     has_roles: AtomicBool,
-    presence: Mutex<Presence>,
+    presence: Mutex<HostState>,
     outage: Mutex<Option<Outage>>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Presence {
+enum HostState {
     /// No connection attempt has completed yet.
     #[default]
     Untried,
@@ -54,20 +54,25 @@ struct Outage {
     last: Instant,
 }
 
-impl Silence {
+impl Reachability {
     /// Applies the state that the routes declare for the endpoint.
-    pub(in crate::builtin) fn declare(&self, is_silent: bool, has_roles: bool, now: Instant) {
+    pub(in crate::builtin) fn apply_route_state(
+        &self,
+        is_silent: bool,
+        has_roles: bool,
+        now: Instant,
+    ) {
         self.has_roles.store(has_roles, Relaxed);
         let mut presence = lock(&self.presence);
         if is_silent {
-            *presence = Presence::Declared;
-        } else if *presence == Presence::Declared {
-            *presence = Presence::Returned(now);
+            *presence = HostState::Declared;
+        } else if *presence == HostState::Declared {
+            *presence = HostState::Returned(now);
         }
     }
 
     pub(in crate::builtin) fn is_untried(&self) -> bool {
-        *lock(&self.presence) == Presence::Untried
+        *lock(&self.presence) == HostState::Untried
     }
 
     /// Records whether the host has responded to a connection attempt.
@@ -76,21 +81,21 @@ impl Silence {
         *presence = match *presence {
             // An attempt from during the outage may time out only after it, so ignore results for
             // now.
-            Presence::Returned(at) if now < at + ROLE_SYNC_TIME => return,
-            Presence::Declared => return,
-            _ if !is_answered => Presence::Missed(now),
-            Presence::Missed(at) if now < at + SILENCE_GRACE => Presence::Returned(now),
-            _ => Presence::Answering,
+            HostState::Returned(at) if now < at + ROLE_SYNC_TIME => return,
+            HostState::Declared => return,
+            _ if !is_answered => HostState::Missed(now),
+            HostState::Missed(at) if now < at + SILENCE_GRACE => HostState::Returned(now),
+            _ => HostState::Answering,
         };
     }
 
     /// Returns whether clients may open a new connection. The address of a silent host may belong
     /// to another machine by now, and only gossip can confirm that the same agent is back.
-    pub(in crate::builtin) fn admits(&self, now: Instant) -> bool {
+    pub(in crate::builtin) fn allows_connect(&self, now: Instant) -> bool {
         match *lock(&self.presence) {
-            Presence::Untried | Presence::Answering | Presence::Missed(_) => true,
-            Presence::Declared => false,
-            Presence::Returned(at) => now >= at + ROLE_SYNC_TIME || !self.has_roles.load(Relaxed),
+            HostState::Untried | HostState::Answering | HostState::Missed(_) => true,
+            HostState::Declared => false,
+            HostState::Returned(at) => now >= at + ROLE_SYNC_TIME || !self.has_roles.load(Relaxed),
         }
     }
 
@@ -98,7 +103,7 @@ impl Silence {
     pub(in crate::builtin) fn record_outage(&self, last_contact: Instant, now: Instant) -> Instant {
         let mut outage = lock(&self.outage);
         let lasting = outage
-            .filter(|outage| last_contact <= outage.first && now < outage.last + FORGOTTEN_AFTER);
+            .filter(|outage| last_contact <= outage.first && now < outage.last + NEW_OUTAGE_AFTER);
         let first = lasting.map_or(now, |outage| outage.first);
         *outage = Some(Outage { first, last: now });
         first
@@ -113,14 +118,14 @@ mod tests {
     fn clients_of_a_primary_wait_for_the_news_after_its_return() {
         let now = Instant::now();
         for (was_declared, has_roles) in [(true, true), (false, true), (true, false)] {
-            let silence = Silence::default();
+            let silence = Reachability::default();
             silence.note_connect(false, now);
-            silence.declare(was_declared, has_roles, now);
-            assert_eq!(silence.admits(now), !was_declared);
-            silence.declare(false, has_roles, now);
+            silence.apply_route_state(was_declared, has_roles, now);
+            assert_eq!(silence.allows_connect(now), !was_declared);
+            silence.apply_route_state(false, has_roles, now);
             silence.note_connect(true, now);
-            assert_eq!(silence.admits(now), !has_roles);
-            assert!(silence.admits(now + ROLE_SYNC_TIME));
+            assert_eq!(silence.allows_connect(now), !has_roles);
+            assert!(silence.allows_connect(now + ROLE_SYNC_TIME));
         }
     }
 }

@@ -24,21 +24,21 @@ use tokio::net::{TcpSocket, TcpStream};
 use crate::{builtin::limits::ephemeral_ports::PortRange, lock};
 
 /// Duration of TIME_WAIT on Linux.
-const PERIOD: Duration = Duration::from_secs(60);
+const TIME_WAIT_PERIOD: Duration = Duration::from_secs(60);
 /// In one period the kernel may pick one in this many ports of the range. Its search for a free
 /// port gets slow beyond half of the range. The ports of two periods can be in TIME_WAIT together,
 /// for the clients of this host and again for those of tunnels.
-const CHOSEN_SHARE: usize = 8;
+const KERNEL_CHOSEN_SHARE: usize = 8;
 /// Number of ports that a connection tries before the system chooses one.
 const ATTEMPTS_MAX: usize = 8;
 
 #[derive(Debug, Default)]
-pub(in crate::builtin) struct SourcePorts(Mutex<State>);
+pub(in crate::builtin) struct SourcePorts(Mutex<SourcePortState>);
 
 #[derive(Debug, Default)]
-struct State {
+struct SourcePortState {
     period: Option<Period>,
-    /// Position in [`PortRange::own`].
+    /// Position in [`PortRange::explicit_source_ports`].
     next: usize,
 }
 
@@ -71,7 +71,7 @@ impl SourcePorts {
             }
             match socket.connect(destination).await {
                 // The former connection from this port is still open.
-                Err(error) if is_taken(&error) => {}
+                Err(error) if is_port_unavailable(&error) => {}
                 connected => return connected,
             }
         }
@@ -84,23 +84,23 @@ impl SourcePorts {
 }
 
 /// Returns whether a socket could not get its port.
-pub(in crate::builtin) fn is_taken(error: &io::Error) -> bool {
+pub(in crate::builtin) fn is_port_unavailable(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::AddrNotAvailable | ErrorKind::AddrInUse
     )
 }
 
-impl State {
+impl SourcePortState {
     /// Returns the address to bind; `None` if the system is to choose.
     fn next_source(&mut self, range: &PortRange, now: Instant) -> Option<SocketAddr> {
         let period = self.period(now)?;
-        if period.count < range.count / CHOSEN_SHARE {
+        if period.count < range.count / KERNEL_CHOSEN_SHARE {
             return None;
         }
         let mut source = period.source;
-        self.next = (self.next + 1).checked_rem(range.own.len())?;
-        source.set_port(range.own[self.next]);
+        self.next = (self.next + 1).checked_rem(range.explicit_source_ports.len())?;
+        source.set_port(range.explicit_source_ports[self.next]);
         Some(source)
     }
 
@@ -117,7 +117,8 @@ impl State {
     }
 
     fn period(&self, now: Instant) -> Option<&Period> {
-        let is_current = |period: &&Period| now.saturating_duration_since(period.start) < PERIOD;
+        let is_current =
+            |period: &&Period| now.saturating_duration_since(period.start) < TIME_WAIT_PERIOD;
         self.period.as_ref().filter(is_current)
     }
 }
@@ -129,17 +130,17 @@ mod tests {
     #[test]
     fn system_chooses_a_share_of_the_range_in_each_period() {
         let range = PortRange {
-            count: 2 * CHOSEN_SHARE,
-            own: vec![7, 5],
+            count: 2 * KERNEL_CHOSEN_SHARE,
+            explicit_source_ports: vec![7, 5],
         };
-        let (mut state, start) = (State::default(), Instant::now());
+        let (mut state, start) = (SourcePortState::default(), Instant::now());
         let at = |port| SocketAddr::from(([10, 0, 0, 1], port));
-        for now in [start, start + PERIOD] {
+        for now in [start, start + TIME_WAIT_PERIOD] {
             for port in [2, 4] {
                 assert_eq!(state.next_source(&range, now), None);
                 state.count(at(port), now);
             }
-            let sources = [(); 4].map(|()| state.next_source(&range, now + PERIOD / 2));
+            let sources = [(); 4].map(|()| state.next_source(&range, now + TIME_WAIT_PERIOD / 2));
             assert_eq!(sources, [5, 7, 5, 7].map(|port| Some(at(port))));
         }
     }
@@ -156,7 +157,7 @@ mod tests {
         const OWN: u16 = 61_357;
         let range = PortRange {
             count: 0,
-            own: vec![OWN],
+            explicit_source_ports: vec![OWN],
         };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (ports, address) = (SourcePorts::default(), listener.local_addr().unwrap());

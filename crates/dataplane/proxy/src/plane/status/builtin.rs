@@ -7,7 +7,7 @@ use std::{
 
 use catalog::{Protocol, ProxyMode};
 use problem::{Code, Problem};
-use routes::{Destination, Intake, PortKey, PortMap, Tunneled};
+use routes::{Destination, Intake, PortKey, PortMap, TunneledPort};
 use serde::{Deserialize, Serialize};
 
 use crate::traffic::{EndpointTraffic, PortTraffic, Traffic};
@@ -113,7 +113,7 @@ impl PlaneStatus {
     }
 
     /// Whether a client of any host has reached this TCP port of a local instance of a service.
-    pub fn has_called(&self, service: &str, address: SocketAddr) -> bool {
+    pub fn has_been_reached(&self, service: &str, address: SocketAddr) -> bool {
         let stand_ins = self.stand_ins.services.iter();
         let named = stand_ins
             .filter(|stand_in| stand_in.service == service)
@@ -171,7 +171,9 @@ impl PlaneStatus {
             for (key, status) in &stand_in.ports {
                 let mut port = PortTraffic::zero();
                 status.add_to(&mut port, true);
-                traffic.named.push((stand_in.service.clone(), *key, port));
+                traffic
+                    .stand_in_ports
+                    .push((stand_in.service.clone(), *key, port));
             }
         }
     }
@@ -188,7 +190,7 @@ pub struct PortStatus {
     /// Whether clients can connect.
     pub listen: ListenState,
     /// Whether the socket is bound to a different port number than the ServicePort: see
-    /// [`Self::intake`].
+    /// [`Self::interception_mode`].
     pub redirected: bool,
     /// Whether connections are steered to that socket.
     pub steered: bool,
@@ -249,7 +251,7 @@ impl PortStatus {
     }
 
     /// Returns the interception mode: how clients reach the socket.
-    pub fn intake(&self) -> Intake {
+    pub fn interception_mode(&self) -> Intake {
         match (self.steered, self.redirected) {
             (true, _) => Intake::Steered,
             (false, true) => Intake::Redirected,
@@ -281,7 +283,7 @@ pub struct EndpointStatus {
     pub address: SocketAddr,
     /// The instance behind the tunnel, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub tunnel: Option<Tunneled>,
+    pub tunnel: Option<TunneledPort>,
     /// Connections open now, those being opened included; in http and ws mode requests in flight.
     pub connections_open: u64,
     /// Established connections.
@@ -378,18 +380,18 @@ const NOT_REDIRECTED: &str = "packets are not redirected to the proxy";
 
 impl std::fmt::Display for ListenError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.unnamed_problem().fmt(f)
+        self.problem_without_service().fmt(f)
     }
 }
 
 impl ListenError {
     fn problem(&self, service: &str) -> Problem {
-        let mut problem = self.unnamed_problem();
+        let mut problem = self.problem_without_service();
         problem.what = format!("{service}: {}", problem.what);
         problem
     }
 
-    fn unnamed_problem(&self) -> Problem {
+    fn problem_without_service(&self) -> Problem {
         let (address, cause, remedy) = match self {
             Self::InUse { address } => (
                 address,
@@ -423,7 +425,7 @@ impl ListenError {
             .fix(remedy)
     }
 
-    pub(crate) fn used_here(address: SocketAddr) -> Self {
+    pub(crate) fn published_locally(address: SocketAddr) -> Self {
         let reason = USED_HERE.to_owned();
         Self::Other { address, reason }
     }

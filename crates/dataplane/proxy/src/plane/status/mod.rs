@@ -13,7 +13,7 @@ use crate::traffic::Traffic;
 
 /// Status of one kind of data plane.
 #[derive(Debug, Clone)]
-pub enum Detail {
+pub enum PlaneDetail {
     /// The built-in proxy.
     Builtin(Arc<builtin::PlaneStatus>),
     /// The BPF programs.
@@ -24,7 +24,7 @@ pub enum Detail {
     Envoy(Arc<envoy::EnvoyStatus>),
 }
 
-impl Detail {
+impl PlaneDetail {
     /// Returns the problems that the loop's retries cannot fix.
     pub fn problems(&self) -> Vec<Problem> {
         match self {

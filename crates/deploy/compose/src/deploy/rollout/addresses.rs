@@ -12,7 +12,7 @@ use std::{
 
 use futures_util::future::join_all;
 use problem::Error;
-use sys::text::some_of;
+use sys::text::format_list;
 
 use super::task::Task;
 use crate::{
@@ -32,12 +32,17 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         task: Pin<Box<dyn Future<Output = Result<(), Error>> + '_>>,
     ) -> Result<(), Error> {
         let mut placeholders = Vec::new();
-        for (network, known) in self.known_addresses(services) {
+        for (network, known) in self.cached_addresses_by_network(services) {
             self.begin(&self.release.subject(services), "reserve its IP address");
-            self.tolerate(self.occupy_below(&network, &known, &mut placeholders).await);
+            self.warn_if_failed(
+                self.reserve_lower_addresses(&network, &known, &mut placeholders)
+                    .await,
+            );
         }
         let outcome = task.await;
-        let ends = placeholders.into_iter().map(|one| self.engine.vacate(one));
+        let ends = placeholders
+            .into_iter()
+            .map(|one| self.engine.stop_placeholder(one));
         join_all(ends).await;
         outcome
     }
@@ -46,13 +51,13 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     pub(super) fn record_addresses(&self, containers: &[LocalContainer]) {
         let mut present = BTreeMap::<_, Vec<IpAddr>>::new();
         for container in containers {
-            if container.is_up() && self.release.keeps_addresses(&container.service) {
+            if container.is_up() && self.release.records_addresses(&container.service) {
                 let addresses = present.entry(container.service.clone()).or_default();
                 addresses.extend(&container.addresses);
             }
         }
         let recorded = &mut self.record().addresses;
-        recorded.retain(|name, _| self.release.keeps_addresses(name));
+        recorded.retain(|name, _| self.release.records_addresses(name));
         recorded.extend(present);
     }
 
@@ -89,7 +94,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// The services' addresses that neighbours may have cached, by network. Static addresses need
     /// no placeholders and are left out.
-    fn known_addresses(&self, services: &[&str]) -> BTreeMap<String, BTreeSet<IpAddr>> {
+    fn cached_addresses_by_network(&self, services: &[&str]) -> BTreeMap<String, BTreeSet<IpAddr>> {
         let changes = self.changes();
         let mut known = BTreeMap::<_, BTreeSet<_>>::new();
         for name in services {
@@ -112,7 +117,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         known
     }
 
-    async fn occupy_below(
+    async fn reserve_lower_addresses(
         &self,
         network: &str,
         known: &BTreeSet<IpAddr>,
@@ -123,11 +128,11 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             !known.contains(address) && above.any(|above| above.is_ipv4() == address.is_ipv4())
         };
         while placeholders.len() < PLACEHOLDERS_MAX {
-            let (placeholder, addresses) = self.engine.occupy(network).await?;
+            let (placeholder, addresses) = self.engine.start_placeholder(network).await?;
             if !addresses.iter().any(is_below) {
                 // The placeholder may hold the wanted address itself, if the old container is
                 // already gone.
-                self.engine.vacate(placeholder).await;
+                self.engine.stop_placeholder(placeholder).await;
                 break;
             }
             placeholders.push(placeholder);
@@ -163,7 +168,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         if !misled.is_empty() {
             self.warn(&format!(
                 "{name} {change}; restart {} if it caches DNS results, as nginx does",
-                some_of(misled)
+                format_list(misled)
             ));
         }
     }

@@ -10,13 +10,13 @@ use std::{collections::BTreeSet, net::IpAddr};
 use catalog::Protocol;
 use discovery::docker::project::PORTS_MAX;
 use problem::Error;
-use sys::text::some_of;
+use sys::text::format_list;
 
 use super::task::Task;
 use crate::{
     deploy::{
         changes::SharedNetwork,
-        effects::{Agent, Ending, Engine},
+        effects::{ActionOutcome, Agent, Engine},
     },
     engine::forwarder::Forwarder,
     project::LocalContainer,
@@ -24,7 +24,7 @@ use crate::{
 
 /// Whether the temporary addresses in a network still work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Addresses {
+enum ForwardingOutcome {
     /// Every temporary address reaches the service.
     Kept,
     Lost,
@@ -39,36 +39,36 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     ) -> Result<(), Error> {
         // Create the forwarder image up front: that takes seconds the first time, and no address
         // should be unreachable for that long.
-        self.tolerate(self.engine.prepare_forwarders().await);
+        self.warn_if_failed(self.engine.prepare_forwarders().await);
         for network in self.shared_networks(name) {
             for id in &network.forwarders {
-                self.tolerate(self.engine.remove(id).await);
+                self.warn_if_failed(self.engine.remove(id).await);
             }
         }
         let outcome = replacement.await;
-        self.end(Ending::of(&outcome));
+        self.end(ActionOutcome::from_result(&outcome));
         let mut serving = self.engine.containers(name).await.unwrap_or_default();
         serving.retain(LocalContainer::is_up);
         let mut misled = BTreeSet::new();
         for network in self.shared_networks(name) {
             let forwarded = self.forward(&network, &serving).await;
-            if forwarded != Ok(Addresses::Kept) {
+            if forwarded != Ok(ForwardingOutcome::Kept) {
                 misled.extend(network.neighbours);
             }
-            self.tolerate(forwarded.map(drop));
+            self.warn_if_failed(forwarded.map(drop));
         }
         if !misled.is_empty() && !serving.is_empty() {
             self.warn(&format!(
                 "{name} had a temporary IP address; reload {} if it caches DNS results, as nginx \
                  does",
-                some_of(misled)
+                format_list(misled)
             ));
         }
         outcome
     }
 
     /// Records the containers' IP addresses as temporary, except for their service's old addresses.
-    pub(super) fn note_temporary_addresses(&self, containers: &[LocalContainer]) {
+    pub(super) fn record_temporary_addresses(&self, containers: &[LocalContainer]) {
         for network in &mut self.changes_mut().shared_networks {
             let own = containers
                 .iter()
@@ -89,22 +89,22 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         &self,
         network: &SharedNetwork,
         serving: &[LocalContainer],
-    ) -> Result<Addresses, Error> {
+    ) -> Result<ForwardingOutcome, Error> {
         let mut targets = Vec::from_iter(serving.iter().flat_map(|one| one.addresses.clone()));
         targets.retain(|address| network.contains(address));
         let mut vacant = network.temporary_addresses.clone();
         vacant.retain(|address| !targets.contains(address));
         if vacant.is_empty() {
-            return Ok(Addresses::Kept);
+            return Ok(ForwardingOutcome::Kept);
         }
         let service = &network.service;
         let ports = self.forwarded_ports(serving);
         let Some(bridge) = &network.bridge else {
-            return Ok(Addresses::Lost);
+            return Ok(ForwardingOutcome::Lost);
         };
         let needed = vacant.iter().filter(|address| address.is_ipv4()).count();
         if targets.is_empty() || ports.is_empty() || needed > network.forwarders_max {
-            return Ok(Addresses::Lost);
+            return Ok(ForwardingOutcome::Lost);
         }
         for other in &mut self.changes_mut().shared_networks {
             if other.bridge == network.bridge {
@@ -124,22 +124,22 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             let started = self.engine.start_forwarder(&forwarder).await?;
             if !started.addresses.contains(&address) {
                 // Another container has taken or freed an address meanwhile.
-                self.end(Ending::Failed);
+                self.end(ActionOutcome::Failed);
                 return self
                     .engine
                     .remove(&started.id)
                     .await
-                    .map(|()| Addresses::Lost);
+                    .map(|()| ForwardingOutcome::Lost);
             }
             vacant.retain(|address: &IpAddr| !started.addresses.contains(address));
         }
-        self.end(Ending::Done);
+        self.end(ActionOutcome::Done);
         let mut declared = self.release.plan.project.ports(service).into_iter();
         let has_udp = declared.any(|(protocol, _)| protocol != Protocol::Tcp);
         Ok(if has_udp {
-            Addresses::Lost
+            ForwardingOutcome::Lost
         } else {
-            Addresses::Kept
+            ForwardingOutcome::Kept
         })
     }
 

@@ -6,21 +6,21 @@ use deploy_state::ExitVerdict;
 use discovery::{describe_exit, describe_run};
 use docker::{ContainerState, HealthState};
 use problem::{Error, Exit, Problem};
-use sys::text::{counted, values::print_duration};
+use sys::text::{pluralize, values::format_duration};
 use tokio::time::{Instant, timeout};
 
 use super::task::{POLL_INTERVAL, Task};
 use crate::{
     deploy::{
-        effects::{Agent, Check, Ending, Engine},
+        effects::{ActionOutcome, Agent, AgentCheck, Engine},
         logs, ports,
-        release::subject_of,
+        release::progress_label_of,
     },
     project::LocalContainer,
 };
 
 /// Time for a container without a `healthcheck` to become healthy.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for a dependency on another host, which may be pulling its images.
 const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -32,7 +32,7 @@ const FIRST_CHECK_DUE: Duration = Duration::from_secs(6);
 
 /// Which failures are tolerated while waiting for a container to become healthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Patience {
+pub(super) enum RestartTolerance {
     /// The container replaces a working one, so it must not crash.
     None,
     /// The container may exit and restart, as an application does while its database is not up yet.
@@ -40,7 +40,7 @@ pub(super) enum Patience {
 }
 
 /// The reason why a container is not healthy.
-enum Symptom {
+enum HealthIssue {
     /// The container may still become healthy.
     Pending(String),
     /// Like `Pending`, but the cause is a required port that is not open yet.
@@ -54,33 +54,35 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     pub(super) async fn wait_until_stable(
         &self,
         containers: &[LocalContainer],
-        patience: Patience,
+        patience: RestartTolerance,
     ) -> Result<(), Error> {
-        let subject = subject_of(containers);
+        let subject = progress_label_of(containers);
         self.begin(&subject, "wait until healthy");
         let deadline = self.deadline();
         loop {
             let healthy = self.await_health(containers, patience, deadline).await?;
             let watch = self.watch_time(&healthy);
             if !watch.is_zero() {
-                self.begin(&subject, &format!("watch for {}", print_duration(watch)));
+                self.begin(&subject, &format!("watch for {}", format_duration(watch)));
             }
-            match self.first_symptom(&healthy, patience, watch).await? {
+            match self.watch_for_issue(&healthy, patience, watch).await? {
                 None => return Ok(()),
-                Some((container, Symptom::Pending(reason) | Symptom::Port(reason)))
+                Some((container, HealthIssue::Pending(reason) | HealthIssue::Port(reason)))
                     if Instant::now() < deadline =>
                 {
-                    self.end(Ending::Failed);
+                    self.end(ActionOutcome::Failed);
                     self.warn(&format!("{}: {reason}", container.name));
                     self.begin(&subject, "wait until healthy again");
                 }
-                Some((container, symptom)) => return Err(self.give_up(&container, symptom).await),
+                Some((container, symptom)) => {
+                    return Err(self.health_error(&container, symptom).await);
+                }
             }
         }
     }
 
     pub(super) fn deadline(&self) -> Instant {
-        Instant::now() + self.changes().options.timeout.unwrap_or(TIMEOUT)
+        Instant::now() + self.changes().options.timeout.unwrap_or(HEALTH_TIMEOUT)
     }
 
     pub(super) fn watch_time(&self, containers: &[LocalContainer]) -> Duration {
@@ -100,7 +102,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     pub(super) async fn await_health(
         &self,
         containers: &[LocalContainer],
-        patience: Patience,
+        patience: RestartTolerance,
         mut deadline: Instant,
     ) -> Result<Vec<LocalContainer>, Error> {
         let (mut known, began) = (containers.to_vec(), Instant::now());
@@ -109,7 +111,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             present
                 .iter()
                 .for_each(|container| self.explain_slow_check(container, began));
-            let Some((container, symptom)) = self.worst(&known, &present, patience).await else {
+            let Some((container, symptom)) = self.worst_issue(&known, &present, patience).await
+            else {
                 return Ok(Some(present));
             };
             // Extend the deadline while the `healthcheck` is starting: it has its own user-defined
@@ -121,10 +124,12 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 deadline = self.deadline();
             }
             match symptom {
-                Symptom::Pending(reason) | Symptom::Port(reason) if Instant::now() < deadline => {
+                HealthIssue::Pending(reason) | HealthIssue::Port(reason)
+                    if Instant::now() < deadline =>
+                {
                     self.detail(&reason);
                 }
-                symptom => return Err(self.give_up(&container, symptom).await),
+                symptom => return Err(self.health_error(&container, symptom).await),
             }
             known = present;
             Ok(None)
@@ -141,45 +146,45 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             && began.elapsed() >= FIRST_CHECK_DUE
             && self.changes_mut().slow_checks.insert(name.clone())
         {
-            self.say(&format!("the deploy waits for the first health check of {name}, which Docker runs after the `interval` of {}; \
-with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its `healthcheck`", print_duration(interval)));
+            self.info(&format!("the deploy waits for the first health check of {name}, which Docker runs after the `interval` of {}; \
+with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its `healthcheck`", format_duration(interval)));
         }
     }
 
     /// Polls healthy containers for `time`, and returns the first one that becomes unhealthy.
-    async fn first_symptom(
+    async fn watch_for_issue(
         &self,
         containers: &[LocalContainer],
-        patience: Patience,
+        patience: RestartTolerance,
         time: Duration,
-    ) -> Result<Option<(LocalContainer, Symptom)>, Error> {
+    ) -> Result<Option<(LocalContainer, HealthIssue)>, Error> {
         let until = Instant::now() + time;
         let verdict = async || {
             let present = self.refresh(containers).await?;
-            let symptom = self.worst(containers, &present, patience).await;
+            let symptom = self.worst_issue(containers, &present, patience).await;
             Ok((symptom.is_some() || Instant::now() >= until).then_some(symptom))
         };
         self.wait_until(POLL_INTERVAL, verdict).await
     }
 
     pub(super) async fn are_healthy(&self, containers: &[LocalContainer]) -> bool {
-        self.worst(containers, containers, Patience::None)
+        self.worst_issue(containers, containers, RestartTolerance::None)
             .await
             .is_none()
     }
 
     /// A failed container, or else one that is not healthy yet.
-    async fn worst(
+    async fn worst_issue(
         &self,
         earlier: &[LocalContainer],
         present: &[LocalContainer],
-        patience: Patience,
-    ) -> Option<(LocalContainer, Symptom)> {
+        patience: RestartTolerance,
+    ) -> Option<(LocalContainer, HealthIssue)> {
         let mut pending = None;
         for (earlier, container) in earlier.iter().zip(present) {
-            match self.symptom(earlier, container, patience).await {
+            match self.health_issue(earlier, container, patience).await {
                 None => {}
-                Some(symptom @ Symptom::Final(_)) => return Some((container.clone(), symptom)),
+                Some(symptom @ HealthIssue::Final(_)) => return Some((container.clone(), symptom)),
                 // A worker that restarts after each batch of work also restarts its health checks.
                 Some(_) if self.is_restart_tolerated(container) => {}
                 Some(symptom) => pending = Some((container.clone(), symptom)),
@@ -188,14 +193,14 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         pending
     }
 
-    async fn symptom(
+    async fn health_issue(
         &self,
         earlier: &LocalContainer,
         container: &LocalContainer,
-        patience: Patience,
-    ) -> Option<Symptom> {
+        patience: RestartTolerance,
+    ) -> Option<HealthIssue> {
         if has_exited(earlier, container) {
-            let reason = self.crash(container).await?;
+            let reason = self.describe_crash(container).await?;
             // A renamed service gets no second chance: it replaces a working container that is down
             // in the meantime.
             let is_successor = !self.is_outdated(container)
@@ -204,19 +209,21 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
                     .orphans()
                     .any(|orphan| orphan.is_up() && orphan.conflicts_with(container));
             return match patience {
-                _ if is_successor => Some(Symptom::Final(reason)),
-                Patience::Restarts if container.is_running => Some(Symptom::Pending(reason)),
-                Patience::Restarts
+                _ if is_successor => Some(HealthIssue::Final(reason)),
+                RestartTolerance::Restarts if container.is_running => {
+                    Some(HealthIssue::Pending(reason))
+                }
+                RestartTolerance::Restarts
                     if container.has_succeeded()
-                        && self.release.plan.project.may_end(&container.service) =>
+                        && self.release.plan.project.may_exit(&container.service) =>
                 {
                     None
                 }
-                _ => Some(Symptom::Final(reason)),
+                _ => Some(HealthIssue::Final(reason)),
             };
         }
         if container.status == ContainerState::Paused {
-            return Some(Symptom::Pending("the container is paused".to_owned()));
+            return Some(HealthIssue::Pending("the container is paused".to_owned()));
         }
         match container.health {
             HealthState::Unhealthy => {
@@ -232,13 +239,13 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
                     && !self.release.is_new(container)
                     && !self.record().unfinished.contains_key(&container.service);
                 return Some(if has_passed {
-                    Symptom::Pending(reason)
+                    HealthIssue::Pending(reason)
                 } else {
-                    Symptom::Final(reason)
+                    HealthIssue::Final(reason)
                 });
             }
             HealthState::Starting => {
-                return Some(Symptom::Pending(
+                return Some(HealthIssue::Pending(
                     "its health check has not passed yet".to_owned(),
                 ));
             }
@@ -248,26 +255,28 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
             && let Some(listeners) = self.engine.listeners(container)
             && let Some(reason) = self.required_ports(container).mismatch(&listeners)
         {
-            return Some(Symptom::Port(reason));
+            return Some(HealthIssue::Port(reason));
         }
-        self.agent_complaint(container).await.map(Symptom::Pending)
+        self.agent_check_failure(container)
+            .await
+            .map(HealthIssue::Pending)
     }
 
-    async fn agent_complaint(&self, container: &LocalContainer) -> Option<String> {
+    async fn agent_check_failure(&self, container: &LocalContainer) -> Option<String> {
         if !self.is_instance(container) {
             return None;
         }
         match self.agent.check(&container.id).await {
-            Ok(Check::Passes) => None,
-            Ok(Check::NoResult) => {
+            Ok(AgentCheck::Passes) => None,
+            Ok(AgentCheck::NoResult) => {
                 Some("the sidecar agent has not checked its health yet".to_owned())
             }
-            Ok(Check::Fails(_))
+            Ok(AgentCheck::Fails(_))
                 if !self.must_pass_check(container) || self.is_standby(container).await =>
             {
                 None
             }
-            Ok(Check::Fails(evidence)) => {
+            Ok(AgentCheck::Fails(evidence)) => {
                 Some(format!("sidecar's health check failed: {evidence}"))
             }
             Err(error) if error.is_not_found() => Some(format!(
@@ -281,18 +290,18 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
     /// Whether the agent's health check must pass. Its default check probes the exposed ports,
     /// which a worker may merely have inherited.
     pub(super) fn must_pass_check(&self, container: &LocalContainer) -> bool {
-        self.release.has_own_check(container) || !self.required_ports(container).is_nothing()
+        self.release.has_own_check(container) || !self.required_ports(container).is_empty()
     }
 
     pub(super) fn listens_nowhere(&self, container: &LocalContainer) -> bool {
         match self.engine.listeners(container) {
-            Some(listeners) => ports::open(&listeners).is_empty(),
-            None => self.required_ports(container).is_nothing(),
+            Some(listeners) => ports::reachable_ports(&listeners).is_empty(),
+            None => self.required_ports(container).is_empty(),
         }
     }
 
     /// Runs `task`, and fails as soon as one of these containers exits.
-    pub(super) async fn guarded<T>(
+    pub(super) async fn while_running<T>(
         &self,
         containers: &[LocalContainer],
         task: impl Future<Output = Result<T, Error>>,
@@ -311,7 +320,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         let present = self.refresh(containers).await?;
         for (earlier, container) in containers.iter().zip(&present) {
             if has_exited(earlier, container)
-                && let Some(reason) = self.crash(container).await
+                && let Some(reason) = self.describe_crash(container).await
             {
                 return Err(self.fail_with_logs(container, &reason).await);
             }
@@ -326,13 +335,13 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
             .flat_map(|name| self.release.service(name).healthy_dependencies());
         let awaited: Vec<_> = of_all.filter(|name| !services.contains(name)).collect();
         let mut containers = self.containers(&awaited).await?;
-        containers.retain(|container| !container.health.is_good());
+        containers.retain(|container| !container.health.is_passing());
         let subject = self.release.subject(services);
         let (began, timeout) = (Instant::now(), self.changes().options.timeout);
         for container in containers {
             let is_failing = container.health == HealthState::Unhealthy && !container.is_stand_in;
             let limit = timeout.unwrap_or(if is_failing {
-                TIMEOUT
+                HEALTH_TIMEOUT
             } else {
                 DEPENDENCY_TIMEOUT
             });
@@ -340,7 +349,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
             if self.await_dependency(&container.id, began + limit).await? {
                 continue;
             }
-            let limit = print_duration(limit);
+            let limit = format_duration(limit);
             if !container.is_stand_in {
                 return Err(self
                     .fail_with_logs(
@@ -354,7 +363,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
                 "deploy",
                 format!("{subject} timed out after {limit} waiting for a dependency"),
             )
-            .because(absence_of(&service))
+            .because(no_healthy_instance_message(&service))
             .fix(format!(
                 "deploy {service} first; if it is already deployed, run this on {}",
                 self.release.plan.cluster.hostname
@@ -371,13 +380,15 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         let verdict = async || {
             let container = self.engine.inspect(id).await?;
             self.explain_slow_check(&container, began);
-            if container.health.is_good() {
+            if container.health.is_passing() {
                 return Ok(Some(true));
             }
             if container.is_stand_in {
-                self.detail(&absence_of(&self.release.qualified(&container.service)));
-            } else if let Some(Symptom::Final(reason)) = self
-                .symptom(&container, &container, Patience::Restarts)
+                self.detail(&no_healthy_instance_message(
+                    &self.release.qualified(&container.service),
+                ));
+            } else if let Some(HealthIssue::Final(reason)) = self
+                .health_issue(&container, &container, RestartTolerance::Restarts)
                 .await
             {
                 return Err(self.fail_with_logs(&container, &reason).await);
@@ -387,19 +398,19 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         self.wait_until(POLL_INTERVAL, verdict).await
     }
 
-    async fn give_up(&self, container: &LocalContainer, symptom: Symptom) -> Error {
-        let limit = print_duration(self.changes().options.timeout.unwrap_or(TIMEOUT));
+    async fn health_error(&self, container: &LocalContainer, symptom: HealthIssue) -> Error {
+        let limit = format_duration(self.changes().options.timeout.unwrap_or(HEALTH_TIMEOUT));
         let late = |reason| match container.restarts {
             0 => format!("not healthy after {limit}: {reason}"),
             count => format!(
                 "not healthy after {limit}: {reason} (it exited {})",
-                counted(count, "time")
+                pluralize(count, "time")
             ),
         };
         let (reason, remedy) = match symptom {
-            Symptom::Final(reason) => (reason, ""),
-            Symptom::Pending(reason) => (late(reason), ""),
-            Symptom::Port(reason) => (
+            HealthIssue::Final(reason) => (reason, ""),
+            HealthIssue::Pending(reason) => (late(reason), ""),
+            HealthIssue::Port(reason) => (
                 late(reason),
                 "if you changed the port on purpose, list only the new one under `expose` or \
                  `ports`, or add a `healthcheck`",
@@ -410,7 +421,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
 
     /// Shows the end of a failed container's log, and returns the failure.
     pub(super) async fn fail_with_logs(&self, container: &LocalContainer, reason: &str) -> Error {
-        self.end(Ending::Failed);
+        self.end(ActionOutcome::Failed);
         self.show_log(&container.id, &container.name).await;
         let problem =
             Problem::failed("deploy", format!("{} failed", container.name)).because(reason);
@@ -432,7 +443,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
 
     /// Describes the container's last exit, or returns `None` if it was not a crash and Docker
     /// restarts the container.
-    async fn crash(&self, container: &LocalContainer) -> Option<String> {
+    async fn describe_crash(&self, container: &LocalContainer) -> Option<String> {
         let (code, is_out_of_memory) = (container.exit_code, container.is_out_of_memory);
         let stopped = format!("the container {}", describe_exit(code, is_out_of_memory));
         if !container.is_running {
@@ -444,9 +455,9 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
             return None;
         }
         let last_run = self.engine.last_run(&container.id).await;
-        let has_port = !self.required_ports(container).is_nothing();
+        let has_port = !self.required_ports(container).is_empty();
         let baseline = self.baseline(&container.service).await;
-        if baseline.judge(&last_run, has_port) != ExitVerdict::Crash {
+        if baseline.classify_exit(&last_run, has_port) != ExitVerdict::Crash {
             let restart = (container.id.clone(), container.restarts);
             self.changes_mut().tolerated_restarts.insert(restart);
             return None;
@@ -459,7 +470,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
     }
 }
 
-fn absence_of(service: &str) -> String {
+fn no_healthy_instance_message(service: &str) -> String {
     format!("no reachable host has a healthy {service}")
 }
 

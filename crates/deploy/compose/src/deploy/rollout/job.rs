@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 use super::task::{POLL_INTERVAL, Task};
 use crate::{
-    deploy::effects::{Agent, Engine, Existing},
-    files::Event,
+    deploy::effects::{Agent, Engine, RecreatePolicy},
+    files::DeployPhase,
     project::LocalContainer,
 };
 
@@ -25,16 +25,16 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         if earlier.iter().any(LocalContainer::is_up) {
             // Compose would kill a job that is still running.
             self.begin(job, "wait for the previous run to finish");
-            self.await_end(job).await?;
+            self.await_job_exit(job).await?;
         }
         self.start_job(job).await?;
         self.begin(job, "run");
-        let ended = self.await_end(job).await?;
+        let ended = self.await_job_exit(job).await?;
         let Some(failed) = ended.iter().find(|container| !container.has_succeeded()) else {
-            return self.engine.change_files(&[job], Event::Success);
+            return self.engine.change_files(&[job], DeployPhase::Success);
         };
         // Restore the previous bind-mounted files, which the old containers may mount too.
-        self.tolerate(self.engine.change_files(&[job], Event::Rollback));
+        self.warn_if_failed(self.engine.change_files(&[job], DeployPhase::Rollback));
         let exit = describe_exit(failed.exit_code, failed.is_out_of_memory);
         let mut error = self
             .fail_with_logs(failed, &format!("the container {exit}"))
@@ -47,12 +47,12 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     async fn start_job(&self, job: &str) -> Result<(), Error> {
         let Some(lock) = self.release.lock_of(job) else {
             self.begin(job, "start");
-            return self.up(&[job], Existing::ReplaceOutdated).await;
+            return self.up(&[job], RecreatePolicy::ReplaceOutdated).await;
         };
         self.begin(job, "acquire the job lock");
         let services = [&*lock, job];
         let started = tokio::select! {
-            started = self.up(&services, Existing::ReplaceOutdated) => started,
+            started = self.up(&services, RecreatePolicy::ReplaceOutdated) => started,
             interrupted = self.follow_log(&lock) => interrupted,
         };
         let Err(error) = started else {
@@ -92,7 +92,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// Waits for a job to exit. A job may run for any length of time, and continues if the command
     /// is interrupted. Only its restarts have a deadline.
-    async fn await_end(&self, job: &str) -> Result<Vec<LocalContainer>, Error> {
+    async fn await_job_exit(&self, job: &str) -> Result<Vec<LocalContainer>, Error> {
         let deadline = self.deadline();
         let is_awaited = |container: &LocalContainer| {
             container.is_up() || (container.is_running && Instant::now() < deadline)

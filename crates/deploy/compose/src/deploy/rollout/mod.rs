@@ -2,7 +2,7 @@
 //!
 //! Each step is one `task`, or one per service that it replaces. `replacement` and `job` contain
 //! the sequences of actions. Only `rollback` retires and restores old containers. `health` and
-//! `trial` check new containers, `addresses` gives them the old IP addresses, and `forwarding`
+//! `traffic_watch` check new containers, `addresses` gives them the old IP addresses, and `forwarding`
 //! keeps their temporary addresses working. `routing` makes the requests to the agent. `verify`
 //! rechecks services that already passed, and `newcomers` checks those that move here from other
 //! hosts.
@@ -17,7 +17,7 @@ mod replacement;
 mod rollback;
 mod routing;
 mod task;
-mod trial;
+mod traffic_watch;
 mod verify;
 
 use std::{
@@ -28,13 +28,13 @@ use std::{
 use futures_util::future::join_all;
 use problem::{Error, Exit};
 
-use self::{health::Patience, task::Task};
+use self::{health::RestartTolerance, task::Task};
 use super::{
     changes::Changes,
-    effects::{Agent, Ending, Engine, Existing, Progress},
+    effects::{ActionOutcome, Agent, Engine, Progress, RecreatePolicy},
     release::{Release, Replacement, Step},
 };
-use crate::{files::Event, project::LocalContainer, rules::verification::Scope};
+use crate::{files::DeployPhase, project::LocalContainer, rules::verification::VerificationScope};
 
 /// The state of one deploy on this host, from its first change onwards.
 pub struct Rollout<'a, E, A> {
@@ -74,7 +74,7 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
                 Err(Box::pin(task.restore_orphans(error)).await)
             }
         };
-        task.tolerate(task.store_record().await);
+        task.warn_if_failed(task.store_record().await);
         let concluded = async {
             outcome?;
             task.conclude().await
@@ -82,8 +82,8 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
         let Err(error) = concluded.await else {
             return Ok(());
         };
-        task.end(Ending::Failed);
-        Err(task.explain(error).await)
+        task.end(ActionOutcome::Failed);
+        Err(task.report_failure(error).await)
     }
 
     /// Each replacement succeeds or is rolled back by itself. The first failure is returned, and the others are shown.
@@ -91,7 +91,7 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
         let replace = async |(number, replacement)| {
             let task = Task::new(self, number);
             let outcome = task.replace(replacement).await;
-            task.end(Ending::of(&outcome));
+            task.end(ActionOutcome::from_result(&outcome));
             outcome
         };
         let outcomes = join_all(replacements.iter().enumerate().map(replace)).await;
@@ -107,11 +107,11 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
 impl<E: Engine, A: Agent> Task<'_, E, A> {
     async fn execute_all(&self, steps: &[Step<'_>]) -> Result<(), Error> {
         for (position, step) in steps.iter().enumerate() {
-            self.heed_interruption()?;
+            self.check_interrupted()?;
             if position > 0 && matches!(step, Step::Replace(_) | Step::Remove { .. }) {
-                self.verify(Scope::Crashes).await?;
+                self.verify(VerificationScope::Crashes).await?;
             }
-            self.record_beginning(step).await?;
+            self.record_step_start(step).await?;
             match step {
                 Step::Start(services) => {
                     self.with_holds(&self.newcomers(), &[], Box::pin(self.start(services)))
@@ -121,9 +121,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 Step::Job(job) => self.run_job(job).await?,
                 Step::Replace(replacements) => self.rollout.replace_all(replacements).await?,
                 Step::Retire(orphan) => self.retire_orphan(orphan).await?,
-                Step::Remove { service, kept } => self.reduce(service, *kept).await?,
+                Step::Remove { service, kept } => self.scale_down(service, *kept).await?,
             }
-            self.end(Ending::Done);
+            self.end(ActionOutcome::Done);
         }
         Ok(())
     }
@@ -132,7 +132,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.await_dependencies(services).await?;
         let start = async {
             self.begin(&self.release.subject(services), "start");
-            self.up(services, Existing::ReplaceOutdated).await
+            self.up(services, RecreatePolicy::ReplaceOutdated).await
         };
         // In a move, a service and its stand-in take each other's place.
         let outcome = self.keeping_addresses(services, Box::pin(start)).await;
@@ -144,31 +144,34 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// Runs `docker compose up`. A failed start gets the same exit code as a container that turns
     /// unhealthy.
-    async fn up(&self, services: &[&str], existing: Existing) -> Result<(), Error> {
-        self.engine.change_files(services, Event::Start)?;
+    async fn up(&self, services: &[&str], existing: RecreatePolicy) -> Result<(), Error> {
+        self.engine.change_files(services, DeployPhase::Start)?;
         let started = self.engine.up(services, existing).await;
         for name in services {
-            self.tolerate(self.keep_names(name).await);
+            self.warn_if_failed(self.keep_names(name).await);
         }
         started.map_err(|error| error.with_exit(Exit::Unhealthy))
     }
 
     async fn check(&self, services: &[&str]) -> Result<(), Error> {
         let containers = self.containers(services).await?;
-        let stable = Box::pin(self.wait_until_stable(&containers, Patience::Restarts));
-        self.holding(&self.newcomers(), &[], stable).await?;
+        let stable = Box::pin(self.wait_until_stable(&containers, RestartTolerance::Restarts));
+        self.with_traffic_held(&self.newcomers(), &[], stable)
+            .await?;
         let mut running = self.refresh(&containers).await?;
         running.retain(LocalContainer::is_up);
-        let routed = self.guarded(&running, self.await_routes(&running)).await;
+        let routed = self
+            .while_running(&running, self.await_routes(&running))
+            .await;
         self.tolerate_unconfirmed(routed)?;
         self.watch_newcomers(&running).await?;
-        self.accept(services, &running).await;
+        self.mark_passed(services, &running).await;
         Ok(())
     }
 
     /// Scales a service down to `kept` containers, preferring to keep running, up-to-date ones at
     /// cached addresses.
-    async fn reduce(&self, service: &str, kept: usize) -> Result<(), Error> {
+    async fn scale_down(&self, service: &str, kept: usize) -> Result<(), Error> {
         let mut containers = self.engine.containers(service).await?;
         containers.sort_by_key(|container| {
             let is_good = container.is_up() && !self.is_outdated(container);

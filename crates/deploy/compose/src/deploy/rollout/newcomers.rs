@@ -35,7 +35,7 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
                 && release
                     .containers(name)
                     .all(|container| container.is_stand_in)
-                && release.plan.elsewhere(name).any(Instance::is_alive)
+                && release.plan.remote_instances(name).any(Instance::is_alive)
         };
         release.services().filter(is_newcomer).collect()
     }

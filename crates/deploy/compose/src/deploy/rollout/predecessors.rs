@@ -1,4 +1,4 @@
-//! Maintains the [`Record`]. Each step is recorded before it touches a container.
+//! Maintains the [`ReleaseRecord`]. Each step is recorded before it touches a container.
 
 use std::{cell::RefMut, net::SocketAddr};
 
@@ -7,18 +7,18 @@ use problem::Error;
 use super::task::Task;
 use crate::{
     deploy::{
-        effects::{Agent, Ending, Engine},
-        ports::{self, PortUse, Ports, Required},
-        record::Record,
+        effects::{ActionOutcome, Agent, Engine},
+        ports::{self, PortUse, Ports, RequiredPorts},
+        record::ReleaseRecord,
         release::{Step, Strategy},
     },
-    files::Event,
+    files::DeployPhase,
     options::StageKind,
     project::LocalContainer,
 };
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
-    pub(super) fn record(&self) -> RefMut<'_, Record> {
+    pub(super) fn record(&self) -> RefMut<'_, ReleaseRecord> {
         RefMut::map(self.changes_mut(), |changes| &mut changes.record)
     }
 
@@ -28,7 +28,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .contains(&container.id)
     }
 
-    pub(super) fn required_ports(&self, container: &LocalContainer) -> Required {
+    pub(super) fn required_ports(&self, container: &LocalContainer) -> RequiredPorts {
         let earlier = self
             .record()
             .ports
@@ -52,7 +52,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 .changes()
                 .listeners
                 .get(&container.id)
-                .map(|listeners| ports::open(listeners));
+                .map(|listeners| ports::reachable_ports(listeners));
             let is_settled = !self.is_outdated(container)
                 && !self.record().unfinished.contains_key(&container.service);
             if let Some(open) = open.filter(|open| is_settled && !open.is_empty()) {
@@ -61,7 +61,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         }
     }
 
-    pub(super) async fn record_beginning(&self, step: &Step<'_>) -> Result<(), Error> {
+    pub(super) async fn record_step_start(&self, step: &Step<'_>) -> Result<(), Error> {
         match step {
             Step::Start(services) => {
                 for name in services.iter().filter(|name| self.release.is_local(name)) {
@@ -112,8 +112,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             let containers = self.engine.containers(&name).await.unwrap_or_default();
             let is_idle = |container: &&LocalContainer| {
                 self.engine.listeners(container).is_some_and(|listeners| {
-                    ports::open(&listeners).is_empty()
-                        && at_exposed_port(container, &listeners).is_none()
+                    ports::reachable_ports(&listeners).is_empty()
+                        && listener_on_exposed_port(container, &listeners).is_none()
                 })
             };
             if let Some(container) = containers.iter().find(is_idle) {
@@ -186,10 +186,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// Records that these services passed their checks with these containers, and warns about
     /// suspicious ports.
-    pub(super) async fn accept(&self, services: &[&str], containers: &[LocalContainer]) {
-        self.end(Ending::Done);
-        self.note_passed(services).await;
-        self.tolerate(self.engine.change_files(services, Event::Success));
+    pub(super) async fn mark_passed(&self, services: &[&str], containers: &[LocalContainer]) {
+        self.end(ActionOutcome::Done);
+        self.report_passed(services).await;
+        self.warn_if_failed(self.engine.change_files(services, DeployPhase::Success));
         self.record_addresses(containers);
         for name in services {
             self.record().unfinished.remove(*name);
@@ -202,8 +202,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             let Some(listeners) = self.engine.listeners(container) else {
                 continue;
             };
-            let open = ports::open(&listeners);
-            let local = at_exposed_port(container, &listeners);
+            let open = ports::reachable_ports(&listeners);
+            let local = listener_on_exposed_port(container, &listeners);
             if let Some(local) = local.filter(|_| open.is_empty()) {
                 // The service is not a worker, so record no ports and let the agent keep checking
                 // it.
@@ -225,7 +225,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         if !lost.is_empty() {
             self.warn(&format!(
                 "{name} no longer listens on {}, which clients were using",
-                ports::list(&lost)
+                ports::format_ports(&lost)
             ));
         }
         let declared = self.release.declared_ports(name);
@@ -243,8 +243,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         {
             self.warn(&format!(
                 "{name} exposes {}, but so far {}",
-                ports::list(meant),
-                ports::listening(open)
+                ports::format_ports(meant),
+                ports::describe_listening(open)
             ));
         }
     }
@@ -281,13 +281,13 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     /// Stores the record, and then discards the snapshots that it no longer names.
     pub(super) async fn store_record(&self) -> Result<(), Error> {
         let record = self.record().clone();
-        self.engine.store(&record).await?;
+        self.engine.store_record(&record).await?;
         let snapshots = std::mem::take(&mut self.changes_mut().snapshots);
         for snapshot in snapshots {
             if self.is_predecessor(&snapshot.container) {
                 self.changes_mut().snapshots.push(snapshot);
             } else {
-                self.tolerate(self.engine.discard(&snapshot).await);
+                self.warn_if_failed(self.engine.delete_snapshot(&snapshot).await);
             }
         }
         Ok(())
@@ -295,7 +295,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 }
 
 /// Finds a listener at a port that the container exposes, even one on a loopback address.
-fn at_exposed_port(container: &LocalContainer, listeners: &[SocketAddr]) -> Option<SocketAddr> {
+fn listener_on_exposed_port(
+    container: &LocalContainer,
+    listeners: &[SocketAddr],
+) -> Option<SocketAddr> {
     let mut listeners = listeners.iter().copied();
     listeners.find(|listener| container.exposed.contains(&listener.port()))
 }

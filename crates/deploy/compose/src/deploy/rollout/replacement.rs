@@ -3,24 +3,24 @@
 use docker::ContainerState;
 use problem::Error;
 
-use super::{health::Patience, rollback::Save, task::Task};
+use super::{health::RestartTolerance, rollback::TakeSnapshot, task::Task};
 use crate::{
     deploy::{
-        effects::{Agent, Ending, Engine, Existing},
+        effects::{ActionOutcome, Agent, Engine, RecreatePolicy},
         release::{Replacement, Strategy},
     },
     output::StopFirst,
     project::LocalContainer,
-    rules::verification::Scope,
+    rules::verification::VerificationScope,
 };
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
     pub(super) async fn replace(&self, replacement: &Replacement<'_>) -> Result<(), Error> {
         let name = replacement.services[0];
         self.await_dependencies(&replacement.services).await?;
-        self.end(Ending::Done);
+        self.end(ActionOutcome::Done);
         let attempt = Box::pin(async {
-            let attempt = Box::pin(self.attempt(replacement));
+            let attempt = Box::pin(self.replace_or_roll_back(replacement));
             if replacement.strategy == Strategy::ViaTemporary {
                 self.forwarding_addresses(name, attempt).await
             } else {
@@ -41,7 +41,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         outcome
     }
 
-    async fn attempt(&self, replacement: &Replacement<'_>) -> Result<(), Error> {
+    async fn replace_or_roll_back(&self, replacement: &Replacement<'_>) -> Result<(), Error> {
         let (services, name) = (&replacement.services, replacement.services[0]);
         let outcome = match replacement.strategy {
             Strategy::StartFirst | Strategy::ViaTemporary => self.start_first(name).await,
@@ -49,11 +49,11 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         };
         match outcome {
             Ok(new) => {
-                self.accept(services, &new).await;
+                self.mark_passed(services, &new).await;
                 if replacement.strategy == Strategy::ViaTemporary {
                     Box::pin(self.reclaim_addresses(name)).await?;
                 }
-                self.reduce(name, self.release.replicas(name)).await
+                self.scale_down(name, self.release.replicas(name)).await
             }
             Err(error) => Err(self.roll_back(replacement, error).await),
         }
@@ -69,7 +69,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 containers.into_iter().partition(LocalContainer::is_up);
             // Remove stopped containers, including the previous batch, or Compose would start them
             // again.
-            self.retire(&stopped, &[], Save::Yes).await?;
+            self.retire(&stopped, &[], TakeSnapshot::Yes).await?;
             self.remove(&stopped).await?;
 
             let old: Vec<_> = running
@@ -81,13 +81,13 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             let wanted = service.replicas().saturating_sub(later.len()).max(1);
             let scale = running.len().max(old.len() + wanted);
             let new = self
-                .launch(&[name], Existing::ScaleTo(scale), &running)
+                .launch(&[name], RecreatePolicy::ScaleTo(scale), &running)
                 .await?;
-            self.guarded(&new, self.await_routes(&new)).await?;
+            self.while_running(&new, self.await_routes(&new)).await?;
             self.watch_calls(&new).await?;
-            self.guarded(&new, self.verify(Scope::Peers(&[name])))
+            self.while_running(&new, self.verify(VerificationScope::Peers(&[name])))
                 .await?;
-            self.retire(batch, &new, Save::No).await?;
+            self.retire(batch, &new, TakeSnapshot::No).await?;
             if later.is_empty() {
                 return Ok(new);
             }
@@ -96,23 +96,23 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// Stops the old containers, then starts and checks the new ones. Returns the new containers.
     async fn stop_first(&self, services: &[&str]) -> Result<Vec<LocalContainer>, Error> {
-        self.verify(Scope::Peers(services)).await?;
+        self.verify(VerificationScope::Peers(services)).await?;
         let before = self.containers(services).await?;
-        self.heed_interruption()?;
+        self.check_interrupted()?;
         let existing = if before.iter().any(|container| self.is_outdated(container)) {
-            self.retire(&before, &[], self.save_unless_stateful(services))
+            self.retire(&before, &[], self.snapshot_unless_stateful(services))
                 .await?;
-            Existing::ReplaceAll
+            RecreatePolicy::ReplaceAll
         } else {
             // An earlier run has already replaced the containers.
-            Existing::Keep
+            RecreatePolicy::Keep
         };
-        self.heed_interruption()?;
+        self.check_interrupted()?;
         let new = self.launch(services, existing, &before).await?;
-        let routed = self.guarded(&new, self.await_routes(&new)).await;
+        let routed = self.while_running(&new, self.await_routes(&new)).await;
         self.tolerate_unconfirmed(routed)?;
         self.watch_calls(&new).await?;
-        self.guarded(&new, self.verify(Scope::Peers(services)))
+        self.while_running(&new, self.verify(VerificationScope::Peers(services)))
             .await?;
         self.require_running(&new).await?;
         Ok(new)
@@ -122,14 +122,14 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     async fn launch(
         &self,
         services: &[&str],
-        existing: Existing,
+        existing: RecreatePolicy,
         before: &[LocalContainer],
     ) -> Result<Vec<LocalContainer>, Error> {
         self.begin(&self.release.subject(services), "start the new container");
         let proof = async {
             let started = self.up(services, existing).await;
             let mut new = self.containers(services).await?;
-            self.note_temporary_addresses(&new);
+            self.record_temporary_addresses(&new);
             new.retain(|container| !self.is_outdated(container));
             if let Err(error) = started {
                 // Prefer to report an exited container: its failure may be why another one could
@@ -144,10 +144,12 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 let earlier = before.iter().find(|earlier| earlier.id == container.id);
                 container.restarts = earlier.map_or(0, |earlier| earlier.restarts);
             }
-            self.wait_until_stable(&new, Patience::None).await?;
+            self.wait_until_stable(&new, RestartTolerance::None).await?;
             Ok(new)
         };
-        let new = self.holding(services, before, Box::pin(proof)).await?;
+        let new = self
+            .with_traffic_held(services, before, Box::pin(proof))
+            .await?;
         // A killed run may have left an existing container drained.
         for container in new
             .iter()
@@ -168,7 +170,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.remove(&stopped).await?;
         let missing = self.missing_at_cached_addresses(name, &serving);
         if missing == 0 {
-            self.pass_names_on(name, &[], &serving).await;
+            self.transfer_names(name, &[], &serving).await;
             return Ok(());
         }
         let Err(error) = self.scale_up(name, &serving, missing).await else {
@@ -193,21 +195,23 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.begin(name, "start again at the old IP address");
         let start = async {
             self.engine
-                .up(&[name], Existing::ScaleTo(serving.len() + count))
+                .up(&[name], RecreatePolicy::ScaleTo(serving.len() + count))
                 .await?;
             let added = self.added_containers(name, serving).await?;
-            self.await_health(&added, Patience::None, self.deadline())
+            self.await_health(&added, RestartTolerance::None, self.deadline())
                 .await
         };
-        let added = self.holding(&[name], serving, Box::pin(start)).await?;
-        self.pass_names_on(name, &added, serving).await;
-        self.tolerate_unconfirmed(self.guarded(&added, self.await_routes(&added)).await)
+        let added = self
+            .with_traffic_held(&[name], serving, Box::pin(start))
+            .await?;
+        self.transfer_names(name, &added, serving).await;
+        self.tolerate_unconfirmed(self.while_running(&added, self.await_routes(&added)).await)
     }
 
     /// Gives the new containers the names of the old ones, since a neighbour may call a container
     /// by a name such as `shop-web-1`. Compose numbers containers by a label, so renaming does not
     /// affect it.
-    async fn pass_names_on(
+    async fn transfer_names(
         &self,
         service: &str,
         added: &[LocalContainer],
@@ -222,11 +226,11 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .chain(added)
             .filter(|one| !names.contains(&one.name));
         for (container, name) in unnamed.zip(names.iter().filter(is_vacant)) {
-            self.tolerate(self.engine.rename(&container.id, name).await);
+            self.warn_if_failed(self.engine.rename(&container.id, name).await);
         }
     }
 
-    /// Restores the names set by [`Task::pass_names_on`], because Compose names a recreated
+    /// Restores the names set by [`Task::transfer_names`], because Compose names a recreated
     /// container by its number.
     pub(super) async fn keep_names(&self, service: &str) -> Result<(), Error> {
         let stem = |name: &str| name.rsplit_once('-').map(|(stem, _)| stem.to_owned());
@@ -268,7 +272,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let stop = self.release.stop_first(replacement);
         let news = stop.filter(|stop| !stage.announced_stops.contains(&stop.service));
         for (_, text) in StopFirst::summaries(&news) {
-            self.say(&text);
+            self.info(&text);
         }
     }
 }

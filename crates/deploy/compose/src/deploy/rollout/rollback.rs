@@ -9,24 +9,24 @@ use std::{collections::BTreeMap, slice};
 use futures_util::future::join_all;
 use problem::{Error, Exit};
 
-use super::{health::Patience, task::Task};
+use super::{health::RestartTolerance, task::Task};
 use crate::{
     deploy::{
-        effects::{Agent, Ending, Engine},
-        release::{Replacement, Strategy, names_of, subject_of},
+        effects::{ActionOutcome, Agent, Engine},
+        release::{Replacement, Strategy, names_of, progress_label_of},
         snapshots::Snapshot,
     },
-    files::Event,
+    files::DeployPhase,
     project::LocalContainer,
 };
 
 /// Maximum number of a service's containers stopped in parallel, as in `docker stop`. Each needs a
 /// connection.
-const STOPS_MAX: usize = 50;
+const PARALLEL_STOPS_MAX: usize = 50;
 
 /// Whether a retired predecessor gets a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Save {
+pub(super) enum TakeSnapshot {
     Yes,
     No,
 }
@@ -40,18 +40,18 @@ struct Predecessor {
 }
 
 impl Predecessor {
-    fn runs(&self) -> bool {
+    fn is_running(&self) -> bool {
         self.snapshot.is_none() && self.container.is_running
     }
 }
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
     /// Decides whether to snapshot the services' old containers before they are removed.
-    pub(super) fn save_unless_stateful(&self, services: &[&str]) -> Save {
+    pub(super) fn snapshot_unless_stateful(&self, services: &[&str]) -> TakeSnapshot {
         if self.release.can_roll_back(services) {
-            Save::Yes
+            TakeSnapshot::Yes
         } else {
-            Save::No
+            TakeSnapshot::No
         }
     }
 
@@ -62,10 +62,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         &self,
         containers: &[LocalContainer],
         successors: &[LocalContainer],
-        save: Save,
+        save: TakeSnapshot,
     ) -> Result<(), Error> {
         let mut saved = containers.to_vec();
-        saved.retain(|container| save == Save::Yes && self.is_predecessor(container));
+        saved.retain(|container| save == TakeSnapshot::Yes && self.is_predecessor(container));
         for container in &saved {
             // Without the image the snapshot may fail, so try it while the container is still
             // serving.
@@ -76,9 +76,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 return Err(error);
             }
         }
-        let drained = self.guarded(successors, self.drain(containers)).await;
+        let drained = self.while_running(successors, self.drain(containers)).await;
         if self.is_rolling_back() {
-            self.tolerate(drained);
+            self.warn_if_failed(drained);
         } else {
             drained?;
         }
@@ -96,9 +96,12 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let services = running
             .chunk_by(|one, other| one.service == other.service)
             .rev();
-        for batch in services.flat_map(|of_service| of_service.chunks(STOPS_MAX)) {
+        for batch in services.flat_map(|of_service| of_service.chunks(PARALLEL_STOPS_MAX)) {
             let name = &batch[0].service;
-            self.begin(&subject_of(batch), &format!("stop {}", names_of(batch)));
+            self.begin(
+                &progress_label_of(batch),
+                &format!("stop {}", names_of(batch)),
+            );
             let service = self.release.project.services.get(name);
             for stopped in join_all(
                 batch
@@ -116,15 +119,19 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Error> {
         let name = &container.name;
         self.begin(
-            &subject_of(slice::from_ref(container)),
+            &progress_label_of(slice::from_ref(container)),
             &format!("snapshot {name}"),
         );
-        let snapshot = self.engine.save(container).await.map_err(|error| {
-            error.fix(format!(
+        let snapshot = self
+            .engine
+            .take_snapshot(container)
+            .await
+            .map_err(|error| {
+                error.fix(format!(
                 "to deploy without the option to roll back, first run `docker stop {name}` on {}",
                 self.release.plan.cluster.hostname
             ))
-        })?;
+            })?;
         let snapshots = &mut self.changes_mut().snapshots;
         snapshots.retain(|earlier| earlier.container.id != container.id);
         snapshots.push(snapshot.clone());
@@ -140,7 +147,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// Drains, stops and removes containers, without a snapshot.
     pub(super) async fn discard(&self, containers: &[LocalContainer]) -> Result<(), Error> {
-        Box::pin(self.retire(containers, &[], Save::No)).await?;
+        Box::pin(self.retire(containers, &[], TakeSnapshot::No)).await?;
         self.remove(containers).await
     }
 
@@ -151,9 +158,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .iter()
             .any(|orphan| self.release.needs_name_of(orphan))
         {
-            return self.retire(&containers, &[], Save::No).await;
+            return self.retire(&containers, &[], TakeSnapshot::No).await;
         }
-        self.retire(&containers, &[], self.save_unless_stateful(&[name]))
+        self.retire(&containers, &[], self.snapshot_unless_stateful(&[name]))
             .await?;
         self.remove(&containers).await
     }
@@ -207,18 +214,18 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         };
         // New containers that do not conflict with the old ones keep serving until those are
         // restored.
-        let (in_the_way, beside): (Vec<_>, Vec<_>) = others
-            .into_iter()
-            .partition(|new| !starts_first || has_old_address(new) || is_in_the_way(new, &old));
+        let (in_the_way, beside): (Vec<_>, Vec<_>) = others.into_iter().partition(|new| {
+            !starts_first || has_old_address(new) || conflicts_with_predecessors(new, &old)
+        });
         self.discard(&in_the_way).await?;
-        self.tolerate(self.engine.change_files(services, Event::Rollback));
+        self.warn_if_failed(self.engine.change_files(services, DeployPhase::Rollback));
         self.restore(&old).await?;
         self.discard(&beside).await?;
         self.record()
             .unfinished
             .retain(|name, _| !services.contains(&name.as_str()));
         self.record().pending_addresses.remove(name);
-        let was_away = !old.iter().any(Predecessor::runs);
+        let was_away = !old.iter().any(Predecessor::is_running);
         Ok(format!(
             "rolled back: the old {name} is running{}",
             if was_away { " again" } else { "" }
@@ -245,7 +252,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let old = self.predecessors(&[name], &self.engine.containers(name).await?);
         let services: Vec<_> = self.release.services().collect();
         let mut successors = self.containers(&services).await?;
-        successors.retain(|new| is_in_the_way(new, &old));
+        successors.retain(|new| conflicts_with_predecessors(new, &old));
         let has_passed = |new: &LocalContainer| {
             !new.is_stand_in && !self.record().unfinished.contains_key(&new.service)
         };
@@ -287,7 +294,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// Puts predecessors back into service, whether they are drained, stopped or removed.
     async fn restore(&self, old: &[Predecessor]) -> Result<(), Error> {
-        let (drained, stopped): (Vec<_>, Vec<_>) = old.iter().cloned().partition(Predecessor::runs);
+        let (drained, stopped): (Vec<_>, Vec<_>) =
+            old.iter().cloned().partition(Predecessor::is_running);
         for predecessor in &drained {
             self.end_own_drain(&predecessor.container).await?;
         }
@@ -301,14 +309,14 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             return self.resume_traffic(&started).await;
         }
         match self
-            .await_health(&started, Patience::None, self.deadline())
+            .await_health(&started, RestartTolerance::None, self.deadline())
             .await
         {
             Ok(_) => {}
             Err(error) if error.exit == Exit::Unhealthy => {
                 self.warn(&format!("{error}; recreating the container from its image"));
                 started = self.restart_from_image(stopped, &started).await?;
-                self.await_health(&started, Patience::Restarts, self.deadline())
+                self.await_health(&started, RestartTolerance::Restarts, self.deadline())
                     .await?;
             }
             Err(error) => return Err(error),
@@ -334,18 +342,22 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         } in stopped
         {
             self.begin(
-                &subject_of(slice::from_ref(container)),
+                &progress_label_of(slice::from_ref(container)),
                 &format!("restore {}", container.name),
             );
             let id = match snapshot {
-                Some(snapshot) => self.engine.create(snapshot, &mut returned).await?,
+                Some(snapshot) => {
+                    self.engine
+                        .restore_snapshot(snapshot, &mut returned)
+                        .await?
+                }
                 None => container.id.clone(),
             };
             self.changes_mut().outdated.insert(id.clone());
             self.engine.start(&id).await?;
             started.push(self.engine.inspect(&id).await?);
         }
-        self.begin(&subject_of(&started), "wait until healthy");
+        self.begin(&progress_label_of(&started), "wait until healthy");
         Ok(started)
     }
 
@@ -369,7 +381,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     pub(super) fn with_outcome(&self, error: Error, undone: Result<String, Error>) -> Error {
-        self.end(Ending::of(&undone));
+        self.end(ActionOutcome::from_result(&undone));
         match undone {
             Ok(outcome) => error.with_outcome(&outcome),
             Err(second) => error.fix(format!(
@@ -379,6 +391,6 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 }
 
-fn is_in_the_way(new: &LocalContainer, old: &[Predecessor]) -> bool {
+fn conflicts_with_predecessors(new: &LocalContainer, old: &[Predecessor]) -> bool {
     old.iter().any(|old| old.container.conflicts_with(new))
 }

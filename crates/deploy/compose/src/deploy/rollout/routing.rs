@@ -5,7 +5,7 @@ use std::time::Duration;
 use api_types::{Instance, TurnOutcome, WaitOutcome};
 use futures_util::future::join_all;
 use problem::{Error, Exit, Problem};
-use sys::text::{counted, some_of, values::print_duration};
+use sys::text::{format_list, pluralize, values::format_duration};
 use tokio::{
     sync::Notify,
     time::{Instant, timeout},
@@ -14,8 +14,8 @@ use tokio::{
 use super::task::{POLL_INTERVAL, Task};
 use crate::{
     deploy::{
-        effects::{Agent, Engine, is_away},
-        release::{names_of, subject_of},
+        effects::{Agent, Engine, is_agent_unavailable},
+        release::{names_of, progress_label_of},
     },
     project::LocalContainer,
 };
@@ -49,7 +49,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             return Ok(());
         }
         self.begin(
-            &subject_of(&containers),
+            &progress_label_of(&containers),
             &format!("drain {}", names_of(&containers)),
         );
         let drains = containers
@@ -69,7 +69,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let instances = self.instances(&container.service).await.unwrap_or_default();
         let has_substitute = instances
             .iter()
-            .any(|other| !is_drained(other) && self.serves(other));
+            .any(|other| !is_drained(other) && self.can_take_over(other));
         let mut idle = grace_period.min(if has_substitute {
             CALLS_TIMEOUT_MAX
         } else if container.is_http {
@@ -101,21 +101,21 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         if !unconfirmed.is_empty() {
             self.warn(&format!(
                 "{} did not confirm the drain, and may still send requests to {name}",
-                some_of(&unconfirmed)
+                format_list(&unconfirmed)
             ));
         }
         if let Some(count) = commanded.connections.filter(|count| *count > 0) {
             let text = format!(
                 "{name} still has {} after {}",
-                counted(count, "open connection"),
-                print_duration(idle)
+                pluralize(count, "open connection"),
+                format_duration(idle)
             );
             // Closing the idle connections of a connection pool is harmless, so warn only about
             // pending requests.
             if self.has_unanswered_requests(container).await {
                 self.warn(&text);
             } else {
-                self.say(&text);
+                self.info(&text);
             }
         }
         Ok(())
@@ -136,7 +136,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         if !container.has_labels || self.release.plan.cluster.is_guest {
             return Ok(());
         }
-        unless_unknown(self.retry(|| self.agent.undrain(&container.id)).await)
+        ignore_not_found(self.retry(|| self.agent.undrain(&container.id)).await)
     }
 
     /// Undrains a container, unless an operator drained it before this run.
@@ -155,7 +155,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     /// Withholds traffic from the instances that `task` starts until it succeeds, so a release that
     /// crashes at startup loses no requests. After a failure, the hold lasts until these instances
     /// are drained, and then expires.
-    pub(super) async fn holding<T>(
+    pub(super) async fn with_traffic_held<T>(
         &self,
         services: &[&str],
         earlier: &[LocalContainer],
@@ -166,7 +166,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(outcome)
     }
 
-    /// Like [`Task::holding`], but leaves the holds in force for the next step.
+    /// Like [`Task::with_traffic_held`], but leaves the holds in force for the next step.
     pub(super) async fn with_holds<T>(
         &self,
         services: &[&str],
@@ -178,7 +178,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .map(|container| container.id.as_str())
             .collect();
         let hold = async || {
-            for service in self.announced(services) {
+            for service in self.announced_names(services) {
                 self.agent.hold(&service, &earlier).await?;
             }
             Ok(())
@@ -190,18 +190,18 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             ),
             taken => taken?,
         }
-        renewing(hold, task).await
+        with_renewal(hold, task).await
     }
 
     pub(super) async fn end_holds(&self, services: &[&str]) -> Result<(), Error> {
-        for service in self.announced(services) {
-            unless_unknown(self.retry(|| self.agent.end_hold(&service)).await)?;
+        for service in self.announced_names(services) {
+            ignore_not_found(self.retry(|| self.agent.end_hold(&service)).await)?;
         }
         Ok(())
     }
 
     /// Returns the cluster-wide names of those `services` that are announced.
-    fn announced(&self, services: &[&str]) -> Vec<String> {
+    fn announced_names(&self, services: &[&str]) -> Vec<String> {
         let announced = services
             .iter()
             .filter(|name| self.release.is_announced(name));
@@ -222,7 +222,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 && (self.must_pass_check(container) || !self.listens_nowhere(container))
         });
         if !containers.is_empty() {
-            self.begin(&subject_of(&containers), "wait until all hosts route to it");
+            self.begin(
+                &progress_label_of(&containers),
+                "wait until all hosts route to it",
+            );
         }
         let waits = containers
             .iter()
@@ -247,12 +250,12 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 "deploy",
                 format!(
                     "{} did not confirm that it routes to {name}",
-                    some_of(&waited.unconfirmed)
+                    format_list(&waited.unconfirmed)
                 ),
             )
             .fix(format!(
                 "run `sidecar doctor` on {}",
-                some_of(&waited.unconfirmed)
+                format_list(&waited.unconfirmed)
             ));
             return Err(Error::new(Exit::Unrouted, problem));
         }
@@ -283,7 +286,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     pub(super) fn tolerate_unconfirmed(&self, routed: Result<(), Error>) -> Result<(), Error> {
         match routed {
             Err(error) if error.exit == Exit::Unrouted => {
-                self.tolerate(Err(error));
+                self.warn_if_failed(Err(error));
                 self.rollout.is_unconfirmed.set(true);
                 Ok(())
             }
@@ -303,7 +306,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let name = self.release.qualified(service);
         self.begin(service, "acquire the deploy lock");
         self.await_lock(&name).await?;
-        let outcome = renewing(
+        let outcome = with_renewal(
             async || self.agent.acquire_lock(&name).await.map(drop),
             task,
         )
@@ -345,7 +348,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Whether an instance can take the calls of one on this host. A copy of data on another host cannot.
-    fn serves(&self, instance: &Instance) -> bool {
+    fn can_take_over(&self, instance: &Instance) -> bool {
         let is_here = instance.hostname == self.release.plan.cluster.hostname;
         let is_stateful = instance.project.as_ref().is_some_and(|part| part.data);
         instance.is_alive() && (is_here || !(is_stateful || instance.lacks_tunnel()))
@@ -362,7 +365,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     ) -> Result<T, Error> {
         let deadline = Instant::now() + RESTART_TIMEOUT;
         let answer = async || match request().await {
-            Err(error) if is_away(&error) && Instant::now() < deadline => {
+            Err(error) if is_agent_unavailable(&error) && Instant::now() < deadline => {
                 self.detail(&error.to_string());
                 Ok(None)
             }
@@ -374,7 +377,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
 /// Runs `task` while periodically renewing a hold or lock. A renewal is never cancelled, so none
 /// can arrive after this function returns.
-async fn renewing<T>(
+async fn with_renewal<T>(
     renew: impl AsyncFn() -> Result<(), Error>,
     task: impl Future<Output = T>,
 ) -> T {
@@ -395,7 +398,7 @@ async fn renewing<T>(
 }
 
 /// Treats "not found" as success: the agent has no such drain or hold to end.
-fn unless_unknown(outcome: Result<(), Error>) -> Result<(), Error> {
+fn ignore_not_found(outcome: Result<(), Error>) -> Result<(), Error> {
     match outcome {
         Err(error) if error.is_not_found() => Ok(()),
         outcome => outcome,

@@ -12,7 +12,7 @@ use super::Rollout;
 use crate::{
     deploy::{
         changes::Changes,
-        effects::{Agent, Ending, Engine},
+        effects::{ActionOutcome, Agent, Engine},
         release::Release,
     },
     project::LocalContainer,
@@ -67,7 +67,7 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
         self.rollout.progress.detail(self.number, detail);
     }
 
-    pub(super) fn end(&self, ending: Ending<'_>) {
+    pub(super) fn end(&self, ending: ActionOutcome<'_>) {
         self.rollout.progress.end(self.number, ending);
     }
 
@@ -76,14 +76,14 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
     }
 
     /// Prints an informational message.
-    pub(super) fn say(&self, text: &str) {
+    pub(super) fn info(&self, text: &str) {
         self.rollout.progress.note(text);
     }
 
     /// Reports a failed optional action as a warning.
-    pub(super) fn tolerate(&self, outcome: Result<(), Error>) {
+    pub(super) fn warn_if_failed(&self, outcome: Result<(), Error>) {
         if let Err(error) = outcome {
-            self.end(Ending::Failed);
+            self.end(ActionOutcome::Failed);
             self.warn(&error.to_string());
         }
     }
@@ -99,11 +99,11 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
                 return Ok(found);
             }
             sleep(interval).await;
-            self.heed_interruption()?;
+            self.check_interrupted()?;
         }
     }
 
-    pub(super) fn heed_interruption(&self) -> Result<(), Error> {
+    pub(super) fn check_interrupted(&self) -> Result<(), Error> {
         if self.rollout.is_interrupted.get() && self.phase.get() == Phase::Deploying {
             return Err(Error::msg("interrupted"));
         }
@@ -115,7 +115,7 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
     }
 
     pub(super) fn begin_rollback(&self) {
-        self.end(Ending::Failed);
+        self.end(ActionOutcome::Failed);
         self.phase.set(Phase::RollingBack);
     }
 

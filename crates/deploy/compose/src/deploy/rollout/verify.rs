@@ -7,29 +7,29 @@ use tokio::time::Instant;
 
 use super::task::Task;
 use crate::{
-    deploy::effects::{Agent, Ending, Engine},
+    deploy::effects::{ActionOutcome, Agent, Engine},
     options::StageKind,
-    rules::verification::{self, Scope, Verification, add_other_failures},
+    rules::verification::{self, Verification, VerificationScope, add_other_failures},
 };
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
     /// Sends a deploy event to the agent. Errors are ignored: a lost event only weakens later
     /// checks, and the command has already warned if the agent rejects all events.
-    pub(super) async fn note(&self, event: DeployEvent) {
+    pub(super) async fn report_event(&self, event: DeployEvent) {
         if self.rollout.is_tracked {
             let _ = self
-                .retry(|| self.agent.note(&self.release.project.name, &event))
+                .retry(|| self.agent.report_event(&self.release.project.name, &event))
                 .await;
         }
     }
 
-    pub(super) async fn note_passed(&self, services: &[&str]) {
+    pub(super) async fn report_passed(&self, services: &[&str]) {
         let limits = services
             .iter()
             .filter_map(|name| self.changes().error_limits.get(*name).copied());
         let error_limit = limits.max_by(f64::total_cmp);
         let services = services.iter().map(ToString::to_string).collect();
-        self.note(DeployEvent::Passed {
+        self.report_event(DeployEvent::Passed {
             services,
             error_limit,
         })
@@ -57,9 +57,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     /// Ends a run whose steps have succeeded. After a stage, `sidecar up` checks all hosts itself.
     pub(super) async fn conclude(&self) -> Result<(), Error> {
         let Some(stage) = self.changes().stage.clone() else {
-            self.note(DeployEvent::Finished).await;
-            self.verify(Scope::All).await?;
-            self.note(DeployEvent::Succeeded {
+            self.report_event(DeployEvent::Finished).await;
+            self.verify(VerificationScope::All).await?;
+            self.report_event(DeployEvent::Succeeded {
                 covers_all_hosts: false,
             })
             .await;
@@ -70,7 +70,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .subjects
             .iter()
             .filter(|_| stage.kind != StageKind::Start);
-        self.note(DeployEvent::Passed {
+        self.report_event(DeployEvent::Passed {
             services: passed.cloned().collect(),
             error_limit: None,
         })
@@ -79,8 +79,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Checks that the services in `scope` are still stable. Prints nothing if they are.
-    pub(super) async fn verify(&self, scope: Scope<'_>) -> Result<(), Error> {
-        let asks_peers = matches!(scope, Scope::Peers(_));
+    pub(super) async fn verify(&self, scope: VerificationScope<'_>) -> Result<(), Error> {
+        let asks_peers = matches!(scope, VerificationScope::Peers(_));
         if !self.rollout.is_tracked || (asks_peers && self.changes().stage.is_none()) {
             return Ok(());
         }
@@ -91,7 +91,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             let mut statuses = self.retry(compare).await?;
             statuses
                 .retain(|status| !asks_peers || status.host != self.release.plan.cluster.hostname);
-            let Some(doubt) = verification.judge(&statuses, began.elapsed())? else {
+            let Some(doubt) = verification.evaluate(&statuses, began.elapsed())? else {
                 return Ok(Some(statuses));
             };
             if !std::mem::replace(&mut is_waiting, true) {
@@ -103,10 +103,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             self.detail(&doubt.reason);
             Ok(None)
         };
-        self.end(Ending::Done);
-        let statuses = Box::pin(self.wait_until(verification::INTERVAL, verdict)).await?;
-        self.end(Ending::Done);
-        if matches!(scope, Scope::All) {
+        self.end(ActionOutcome::Done);
+        let statuses = Box::pin(self.wait_until(verification::VERIFY_INTERVAL, verdict)).await?;
+        self.end(ActionOutcome::Done);
+        if matches!(scope, VerificationScope::All) {
             for (warning, container) in verification::warnings(&statuses) {
                 self.show_log(container.id, container.name).await;
                 self.warn(&warning.to_string());
@@ -116,14 +116,18 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Names the other failed services in the error of a run, and shows their logs. For a stage, `sidecar up` does that.
-    pub(super) async fn explain(&self, mut error: Error) -> Error {
+    pub(super) async fn report_failure(&self, mut error: Error) -> Error {
         if !self.rollout.is_tracked {
             return error;
         }
         let project = &self.release.project.name;
         // Without this event, the agent would not recognise a `docker compose down` after a failed
         // first deploy.
-        let is_noted = self.agent.note(project, &DeployEvent::Failed).await.is_ok();
+        let is_noted = self
+            .agent
+            .report_event(project, &DeployEvent::Failed)
+            .await
+            .is_ok();
         if is_noted && self.changes().stage.is_none() {
             let statuses = self.agent.compare(project, false).await.unwrap_or_default();
             for container in add_other_failures(&mut error, &statuses) {

@@ -4,21 +4,21 @@ use std::time::Duration;
 
 use api_types::{Home, Homes};
 use catalog::{HomeReason, Timestamp};
-use discovery::docker::{choice::DataService, inventory::Inventory};
+use discovery::docker::{inventory::Inventory, placement::DataService};
 
 use super::*;
 use crate::{
     data::{
-        doubts::doubts,
+        data_warnings::find_warnings,
         homes::{accept_copies, new_homes},
-        local::{present_records, record_mounts},
+        local::{current_records, record_mounts},
     },
     engine::{store, volumes},
     options::Stage,
     override_file::unmanaged::is_stray,
     plan,
     project::MountRecord,
-    rules::{Copying, data::apply},
+    rules::{CopyMode, data::apply},
 };
 
 pub(super) const HOSTS: [usize; 2] = [0, 1];
@@ -62,7 +62,7 @@ struct Host {
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct World {
+pub(super) struct ClusterModel {
     storage: Storage,
     /// The database's service name in the Compose file.
     name: &'static str,
@@ -114,7 +114,7 @@ fn at(minute: u64) -> Timestamp {
 }
 
 /// The steps that a user can take.
-impl World {
+impl ClusterModel {
     pub(super) fn new(storage: Storage) -> Self {
         Self {
             storage,
@@ -204,7 +204,7 @@ impl World {
         host: usize,
         names_database: bool,
         forces: bool,
-    ) -> Result<(), Code> {
+    ) -> Result<(), CheckCode> {
         self.deploy(host, names_database, forces, None)
     }
 
@@ -226,11 +226,11 @@ impl World {
                 .map(|(plan, containers)| preflight::data_facts(plan, self.name, containers)),
         );
         let copying = if flag == UpFlag::MoveData {
-            Copying::Requested
+            CopyMode::Requested
         } else {
-            Copying::No
+            CopyMode::No
         };
-        let decision = apply(self.name, &facts, copying, Advice::Up);
+        let decision = apply(self.name, &facts, copying, FixWording::Up);
         for check in &decision.failed_checks {
             assert!(check.is_about_data() && !check.problem.to_string().contains("SidecarData"));
         }
@@ -247,13 +247,13 @@ impl World {
             self.deploy(host, host == target, false, Some(stage.clone()))
                 .is_ok()
         });
-        self.has_warned = !doubts(&plans[0].0).is_empty();
+        self.has_warned = !find_warnings(&plans[0].0).is_empty();
         has_passed
     }
 
     /// Copies the data mount that the old host reports. A move neither replaces files, nor chooses between two sources.
     fn move_data(&mut self, old: &Plan<'_>, target: usize) -> bool {
-        let mut records = present_records(old, self.name);
+        let mut records = current_records(old, self.name);
         records.retain(|record| record.path == "/data");
         if records
             .iter()
@@ -300,7 +300,7 @@ impl World {
         names_database: bool,
         forces: bool,
         stage: Option<Stage>,
-    ) -> Result<(), Code> {
+    ) -> Result<(), CheckCode> {
         let view = self.view(host, names_database);
         let (mut plan, planned) = view.plan(stage);
         if let Some(check) = preflight::failed_checks(&plan, &planned)
@@ -309,7 +309,7 @@ impl World {
         {
             return Err(check.id.code);
         }
-        self.has_warned = names_database && !doubts(&plan).is_empty();
+        self.has_warned = names_database && !find_warnings(&plan).is_empty();
         accept_copies(&mut plan);
         record_mounts(&mut plan);
         for (_, reason) in new_homes(&plan) {
@@ -382,7 +382,7 @@ impl World {
 }
 
 /// The true state, which the command cannot see.
-impl World {
+impl ClusterModel {
     fn orders(&self, (host, place): Site) -> BTreeSet<u64> {
         self.hosts[host].places[place]
             .as_ref()
@@ -457,7 +457,7 @@ impl World {
     }
 
     /// Checks that the command which led from `before` to this state lost no data.
-    pub(super) fn keeps_the_data_of(&self, before: &Self) -> Result<(), String> {
+    pub(super) fn check_data_kept(&self, before: &Self) -> Result<(), String> {
         if HOSTS
             .iter()
             .any(|&host| self.writers(host) > before.writers(host).max(1))
@@ -489,7 +489,7 @@ impl World {
 }
 
 /// The inputs that the command sees.
-impl World {
+impl ClusterModel {
     fn place(&self, number: usize) -> MountSource {
         match self.storage {
             Storage::Volume => MountSource::Volume(format!("orders-{number}")),
@@ -512,17 +512,17 @@ impl World {
         let scripts = json!({ "type": "bind", "source": SCRIPTS, "target": "/init" });
         let mut project = project(json!({ "web": {}, self.name: { "volumes": [scripts, data] } }));
         let previous = self.hosts[host].placement.as_ref();
-        let wanted = volumes::sources(
+        let wanted = volumes::sources_to_scan(
             &project,
             chosen,
             previous,
-            &plan::records(previous, containers),
+            &plan::mount_records(previous, containers),
         );
         project.scan.at = Some(at(self.clock));
-        let checkout = Contents {
-            files: Files::Unwritten,
+        let checkout = MountContents {
+            files: FileState::Unwritten,
             shows_use: false,
-            made: Some(at(0)),
+            filled_at: Some(at(0)),
         };
         project
             .scan
@@ -536,10 +536,10 @@ impl World {
             {
                 project.scan.contents.push((
                     self.place(number),
-                    Contents {
-                        files: Files::Data,
+                    MountContents {
+                        files: FileState::Data,
                         shows_use,
-                        made: Some(at(data.made)),
+                        filled_at: Some(at(data.made)),
                     },
                 ));
             }

@@ -23,12 +23,14 @@ use tokio::{sync::Notify, task::yield_now, time::Instant};
 
 use crate::{
     deploy::{
-        effects::{Agent, Calls, Check, Ending, Engine, Existing, Progress},
-        record::Record,
+        effects::{
+            ActionOutcome, Agent, AgentCheck, Engine, InstanceCallStats, Progress, RecreatePolicy,
+        },
+        record::ReleaseRecord,
         snapshots::Snapshot,
     },
     engine::forwarder::Forwarder,
-    files::Event,
+    files::DeployPhase,
     project::{ComposeService, LocalContainer, Project},
 };
 
@@ -36,7 +38,7 @@ pub(super) const CRASHES: &str = "crashes";
 /// An image that opens only a secondary port.
 pub(super) const HANGS: &str = "hangs";
 /// An image that responds to every call with an error.
-pub(super) const ERRS: &str = "errs";
+pub(super) const RETURNS_ERRORS: &str = "errs";
 /// An image that ignores the stop signal, is killed, and so leaves its PID file.
 pub(super) const IGNORES_STOP: &str = "ignores-stop";
 const HOLD_TIME: Duration = Duration::from_secs(5);
@@ -50,16 +52,16 @@ pub(super) enum Fault {
 
 /// The state that persists between commands.
 #[derive(Debug, Clone, Default)]
-pub(super) struct World {
+pub(super) struct FakeState {
     pub(super) containers: Vec<LocalContainer>,
     pub(super) snapshots: Vec<Snapshot>,
-    pub(super) record: Record,
+    pub(super) record: ReleaseRecord,
     pub(super) drained: BTreeSet<String>,
     pub(super) placeholders: BTreeSet<IpAddr>,
     /// The targets of each forwarder, by its address, which is also its ID.
     pub(super) forwarders: BTreeMap<IpAddr, Vec<IpAddr>>,
     /// The last change of the mounted files of each service.
-    pub(super) files: BTreeMap<String, Event>,
+    pub(super) files: BTreeMap<String, DeployPhase>,
     /// Makes the deploy a stage, during which the new containers of another host exit after so many calls.
     pub(super) peer_fails_at: Option<usize>,
     with_pid_file: BTreeSet<String>,
@@ -71,7 +73,7 @@ pub(super) struct World {
 /// The fake Docker daemon and agent during one command.
 pub(super) struct Fake<'a> {
     pub(super) project: &'a Project,
-    pub(super) world: RefCell<World>,
+    pub(super) world: RefCell<FakeState>,
     pub(super) fault: Option<(Fault, usize)>,
     pub(super) calls: RefCell<Vec<&'static str>>,
     pub(super) is_interrupted: Cell<bool>,
@@ -86,7 +88,7 @@ pub(super) fn image(container: &LocalContainer) -> &str {
     container.image.as_deref().unwrap()
 }
 
-impl World {
+impl FakeState {
     fn of(&self, service: &str) -> Vec<LocalContainer> {
         self.containers
             .iter()
@@ -219,7 +221,11 @@ impl World {
 }
 
 impl<'a> Fake<'a> {
-    pub(super) fn new(world: &World, project: &'a Project, fault: Option<(Fault, usize)>) -> Self {
+    pub(super) fn new(
+        world: &FakeState,
+        project: &'a Project,
+        fault: Option<(Fault, usize)>,
+    ) -> Self {
         Self {
             project,
             world: RefCell::new(world.clone()),
@@ -240,7 +246,7 @@ impl<'a> Fake<'a> {
             .is_some_and(|service| service.image != container.image)
     }
 
-    async fn call(&self, name: &'static str) -> Result<RefMut<'_, World>, Error> {
+    async fn call(&self, name: &'static str) -> Result<RefMut<'_, FakeState>, Error> {
         // Let parallel tasks interleave.
         yield_now().await;
         for service in self.project.services.keys() {
@@ -321,14 +327,14 @@ impl Engine for Fake<'_> {
         Vec::new()
     }
 
-    async fn up(&self, services: &[&str], existing: Existing) -> Result<(), Error> {
+    async fn up(&self, services: &[&str], existing: RecreatePolicy) -> Result<(), Error> {
         for name in services {
             let goes = |container: &LocalContainer| {
-                existing == Existing::ReplaceAll
-                    || (existing == Existing::ReplaceOutdated && self.is_outdated(container))
+                existing == RecreatePolicy::ReplaceAll
+                    || (existing == RecreatePolicy::ReplaceOutdated && self.is_outdated(container))
             };
             let wanted = match existing {
-                Existing::ScaleTo(count) => count,
+                RecreatePolicy::ScaleTo(count) => count,
                 _ => self.project.services[*name].replicas(),
             };
             let mut world = self.call("up: create").await?;
@@ -395,7 +401,7 @@ impl Engine for Fake<'_> {
         container.image_id != "lost"
     }
 
-    async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Error> {
+    async fn take_snapshot(&self, container: &LocalContainer) -> Result<Snapshot, Error> {
         if !self.has_image_of(container).await {
             return Err(Error::msg("the image is lost"));
         }
@@ -412,7 +418,7 @@ impl Engine for Fake<'_> {
         Ok(snapshot)
     }
 
-    async fn create(
+    async fn restore_snapshot(
         &self,
         snapshot: &Snapshot,
         _: &mut BTreeMap<String, String>,
@@ -432,7 +438,7 @@ impl Engine for Fake<'_> {
         Ok(id)
     }
 
-    async fn discard(&self, snapshot: &Snapshot) -> Result<(), Error> {
+    async fn delete_snapshot(&self, snapshot: &Snapshot) -> Result<(), Error> {
         self.call("discard")
             .await?
             .snapshots
@@ -440,14 +446,14 @@ impl Engine for Fake<'_> {
         Ok(())
     }
 
-    async fn occupy(&self, _: &str) -> Result<(IpAddr, Vec<IpAddr>), Error> {
+    async fn start_placeholder(&self, _: &str) -> Result<(IpAddr, Vec<IpAddr>), Error> {
         let mut world = self.call("occupy").await?;
         let address = world.lowest_free_address();
         world.placeholders.insert(address);
         Ok((address, vec![address]))
     }
 
-    async fn vacate(&self, address: IpAddr) {
+    async fn stop_placeholder(&self, address: IpAddr) {
         self.world.borrow_mut().placeholders.remove(&address);
     }
 
@@ -466,13 +472,13 @@ impl Engine for Fake<'_> {
         })
     }
 
-    fn change_files(&self, services: &[&str], event: Event) -> Result<(), Error> {
+    fn change_files(&self, services: &[&str], event: DeployPhase) -> Result<(), Error> {
         let changes = services.iter().map(|name| ((*name).to_owned(), event));
         self.world.borrow_mut().files.extend(changes);
         Ok(())
     }
 
-    async fn store(&self, record: &Record) -> Result<(), Error> {
+    async fn store_record(&self, record: &ReleaseRecord) -> Result<(), Error> {
         self.call("store").await?.record = record.clone();
         Ok(())
     }
@@ -485,26 +491,26 @@ impl Agent for Fake<'_> {
         Ok(instances)
     }
 
-    async fn check(&self, id: &str) -> Result<Check, Error> {
+    async fn check(&self, id: &str) -> Result<AgentCheck, Error> {
         let listeners = self.listeners(self.call("check").await?.get(id)?);
         Ok(if listeners.unwrap_or_default().is_empty() {
-            Check::Fails("refused".into())
+            AgentCheck::Fails("refused".into())
         } else {
-            Check::Passes
+            AgentCheck::Passes
         })
     }
 
     /// Injects no fault, since a failing release would pass without these stats.
-    async fn calls(&self, _: &str) -> Result<Vec<Calls>, Error> {
+    async fn calls(&self, _: &str) -> Result<Vec<InstanceCallStats>, Error> {
         let world = self.world.borrow();
         // One call per second, so the watch ends before the second call.
         let count = 1 + self.began.elapsed().as_secs();
         let erring = world
             .containers
             .iter()
-            .filter(|container| image(container) == ERRS);
+            .filter(|container| image(container) == RETURNS_ERRORS);
         Ok(erring
-            .map(|container| Calls {
+            .map(|container| InstanceCallStats {
                 id: container.id.clone(),
                 total: count,
                 errors: count,
@@ -538,7 +544,7 @@ impl Agent for Fake<'_> {
     }
 
     async fn wait(&self, id: &str, _: Duration) -> Result<Waited, Error> {
-        let passes = matches!(self.check(id).await?, Check::Passes);
+        let passes = matches!(self.check(id).await?, AgentCheck::Passes);
         Ok(Waited {
             outcome: if passes {
                 WaitOutcome::Confirmed
@@ -566,7 +572,7 @@ impl Agent for Fake<'_> {
         Ok(())
     }
 
-    async fn note(&self, _: &str, _: &DeployEvent) -> Result<(), Error> {
+    async fn report_event(&self, _: &str, _: &DeployEvent) -> Result<(), Error> {
         Ok(())
     }
 
@@ -611,8 +617,8 @@ impl Progress for Fake<'_> {
 
     fn detail(&self, _: usize, _: &str) {}
 
-    fn end(&self, _: usize, ending: Ending<'_>) {
-        if let Ending::Inconclusive(reason) = ending {
+    fn end(&self, _: usize, ending: ActionOutcome<'_>) {
+        if let ActionOutcome::Inconclusive(reason) = ending {
             self.warn(reason);
         }
     }

@@ -2,20 +2,20 @@ use super::{
     moves::{moving, separate_disks},
     *,
 };
-use crate::messages::{Access, Digest, HostFiles, Input};
+use crate::messages::{Access, HostFiles, MountDigest, MountInput};
 
 /// `web` runs on the first host, which has files for it, and comes to the second.
-fn with_input(stays: bool, change: fn(&mut Input, &mut Input)) -> Vec<Host> {
+fn with_input(stays: bool, change: fn(&mut MountInput, &mut MountInput)) -> Vec<Host> {
     let mount = DataMount {
         service: "web".into(),
         ..DataMount::default()
     };
-    let mut new = Input {
+    let mut new = MountInput {
         mount,
         host_files: HostFiles::None,
-        ..Input::default()
+        ..MountInput::default()
     };
-    let mut old = Input {
+    let mut old = MountInput {
         is_in_use: true,
         host_files: HostFiles::Some(Some(1)),
         ..new.clone()
@@ -33,7 +33,11 @@ fn with_input(stays: bool, change: fn(&mut Input, &mut Input)) -> Vec<Host> {
     hosts
 }
 
-fn outcome(stays: bool, move_data: bool, change: fn(&mut Input, &mut Input)) -> &'static str {
+fn outcome(
+    stays: bool,
+    move_data: bool,
+    change: fn(&mut MountInput, &mut MountInput),
+) -> &'static str {
     let DataPlan {
         copies,
         moves,
@@ -91,7 +95,7 @@ fn host_that_may_work_as_it_is_gets_at_most_a_warning() {
 fn copy_without_a_hash_is_compared_and_never_assumed_equal() {
     let hosts = with_input(false, |_, new| new.host_files = HostFiles::Some(None));
     let digest = |listing: &str, contents: Option<&str>| {
-        Some(Digest {
+        Some(MountDigest {
             listing: listing.into(),
             contents: contents.map(Into::into),
         })
@@ -142,7 +146,7 @@ fn with_reader(app: usize, proxy: usize) -> Vec<Host> {
             ("app", "/storage", Access::Data),
             ("proxy", "/storage/public", Access::ReadOnly),
         ] {
-            host.report.inputs.push(Input {
+            host.report.inputs.push(MountInput {
                 mount: DataMount {
                     service: service.into(),
                     source: source.into(),
@@ -156,7 +160,7 @@ fn with_reader(app: usize, proxy: usize) -> Vec<Host> {
                 } else {
                     HostFiles::None
                 },
-                ..Input::default()
+                ..MountInput::default()
             });
         }
     }
@@ -199,7 +203,7 @@ fn reader_apart_from_its_writer_is_told_to_join_it() {
 fn reader_of_disposable_data_still_needs_its_files() {
     let mut hosts = with_reader(1, 1);
     for host in &mut hosts[..2] {
-        host.report.services[0].data = Data::None;
+        host.report.services[0].data = DataState::None;
     }
     assert!(!data_plan(&hosts, false).failed_checks[0].is_warning());
     assert_eq!(data_plan(&hosts, true).copies.len(), 1);

@@ -4,7 +4,7 @@ use compose::options::StageKind;
 
 use super::*;
 use crate::{
-    messages::{Container, Digest, Extent, PlannedBackup, Revision, ServiceImage},
+    messages::{Container, DiskUsage, MountDigest, PlannedBackup, ProtocolRevision, ServiceImage},
     plan::{
         moves::{self, Location, Move, Storage},
         rollback::FailedRun,
@@ -13,18 +13,18 @@ use crate::{
 
 /// Fake storage: the first host has 3 MB in each mount, and the others report `target`.
 pub(super) struct Disks {
-    target: Extent,
+    target: DiskUsage,
     is_shared: Option<bool>,
-    pub(super) digests: [Option<Digest>; HOSTS],
+    pub(super) digests: [Option<MountDigest>; HOSTS],
 }
 
-fn extent(used_bytes: u64) -> Extent {
-    Extent {
+fn extent(used_bytes: u64) -> DiskUsage {
+    DiskUsage {
         has_data: used_bytes > 0,
         used_bytes,
         free_bytes: 10_000_000,
         last_write: Some(86_400),
-        ..Extent::default()
+        ..DiskUsage::default()
     }
 }
 
@@ -37,7 +37,7 @@ pub(super) fn separate_disks(used_bytes: u64) -> Disks {
 }
 
 impl Storage for Disks {
-    fn measure(&mut self, location: Location<'_>) -> Result<Extent, Error> {
+    fn measure(&mut self, location: Location<'_>) -> Result<DiskUsage, Error> {
         Ok(if location.host == 0 {
             extent(3_000_000)
         } else {
@@ -45,7 +45,7 @@ impl Storage for Disks {
         })
     }
 
-    fn digest(&mut self, location: Location<'_>) -> Option<Digest> {
+    fn digest(&mut self, location: Location<'_>) -> Option<MountDigest> {
         self.digests[location.host].clone()
     }
 
@@ -64,8 +64,8 @@ pub(super) fn moving(services: &[(&str, &[&str])]) -> Vec<Host> {
             source: source.into(),
             labels: Vec::new(),
         });
-        for (host, data) in hosts.iter_mut().zip([Data::Here, Data::Declared]) {
-            host.description.revision = Revision::CURRENT;
+        for (host, data) in hosts.iter_mut().zip([DataState::Here, DataState::Declared]) {
+            host.description.revision = ProtocolRevision::CURRENT;
             host.report.services.push(Service {
                 name: name.into(),
                 data,
@@ -133,7 +133,7 @@ fn second_copy_is_described_and_nobody_is_told_to_delete_it() {
 #[test]
 fn shared_storage_is_neither_copied_nor_a_second_copy() {
     let mut hosts = moving(&[("web", &["/nas"])]);
-    hosts[1].report.services[0].data = Data::Here;
+    hosts[1].report.services[0].data = DataState::Here;
     assert_eq!(plan(&hosts, separate_disks(1)).0, []);
     let disks = Disks {
         is_shared: Some(true),
@@ -218,7 +218,8 @@ fn failure_rolls_back_only_the_unconfirmed_moves() {
             completed: &steps[..failed],
             failed: Some(&steps[failed]),
         };
-        let repairs = [0, 1].map(|host| run.repair(&hosts, host, &run.unconfirmed(&hosts)));
+        let repairs =
+            [0, 1].map(|host| run.repair_stage(&hosts, host, &run.unconfirmed_moves(&hosts)));
         repairs.map(|stage| {
             stage.map_or_else(|| "unchanged".to_owned(), |stage| stage.services.join(" "))
         })
@@ -233,7 +234,7 @@ fn failure_rolls_back_only_the_unconfirmed_moves() {
 #[test]
 fn move_to_an_older_host_warns_that_it_has_no_rollback() {
     let mut hosts = moving(&[("db", &["rows"])]);
-    hosts[1].description.revision = Revision::default();
+    hosts[1].description.revision = ProtocolRevision::default();
     let (planned, text) = plan(&hosts, separate_disks(0));
     assert!(!planned[0].is_reversible);
     assert!(
@@ -273,7 +274,7 @@ fn image_warning_needs_the_same_tag_without_a_common_digest() {
 fn joining_host_does_not_replace_an_unlisted_home() {
     let mut hosts = moving(&[("db", &["rows"])]);
     let on_member = &mut hosts[0].report.services[0];
-    (on_member.data, on_member.home) = (Data::Declared, Some("old".into()));
+    (on_member.data, on_member.home) = (DataState::Declared, Some("old".into()));
     let (_, text) = plan(&hosts, separate_disks(0));
     assert!(
         text.starts_with("db has its data on old, and would start on h1 without it"),
@@ -288,7 +289,7 @@ fn lone_new_server_reports_that_it_has_no_data_to_move() {
     let severity = |hosts, moves_data, skipped: &[String]| {
         let options = with_move_data(moves_data);
         Some(
-            placement::empty_starts(
+            placement::check_empty_starts(
                 hosts,
                 &UpOptions {
                     skip: skipped.to_vec(),

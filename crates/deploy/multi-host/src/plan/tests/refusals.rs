@@ -5,7 +5,7 @@ mod page;
 
 use std::{fs, path::Path};
 
-use compose::files::{Environment, Mount, Scratch, Upload};
+use compose::files::{Environment, ProjectMount, ScratchDirectory, Upload};
 
 use self::page::section;
 use super::{
@@ -13,11 +13,11 @@ use super::{
     *,
 };
 use crate::{
-    messages::{HostFiles, Input},
+    messages::{HostFiles, MountInput},
     name,
     plan::{self, variables},
     project::{Checkout, References, Settings},
-    run::comparison::Comparison,
+    run::comparison::MountComparison,
     transport::login_error,
 };
 
@@ -178,7 +178,7 @@ fn placements() -> String {
     [
         section(
             "Placement: a clone with another name",
-            placement::renamed_project(&hosts, "shop2", &settings("hosts: {a: [db]}")),
+            placement::check_renamed_project(&hosts, "shop2", &settings("hosts: {a: [db]}")),
         ),
         section(
             "Placement: an unlisted service",
@@ -186,11 +186,11 @@ fn placements() -> String {
         ),
         section(
             "Placement: an unlisted host",
-            placement::unlisted(&hosts, "shop"),
+            placement::unlisted_hosts_warning(&hosts, "shop"),
         ),
         section(
             "Placement: the old host is skipped",
-            placement::empty_starts(&hosts[1..], &options),
+            placement::check_empty_starts(&hosts[1..], &options),
         ),
         section(
             "Placement: after `docker compose down`",
@@ -227,15 +227,15 @@ fn upload(checkout: &Checkout, existing: &str, has_git: bool) -> Vec<Problem> {
     for entry in &mut manifest.entries {
         entry.is_declared |= has_git;
     }
-    let scratch = Scratch::create(home.path().join("scratch")).unwrap();
+    let scratch = ScratchDirectory::create(home.path().join("scratch")).unwrap();
     let mut upload = Upload::begin(&root, scratch, manifest).unwrap();
-    let mount = Mount {
+    let mount = ProjectMount {
         service: "db".into(),
         path: "data".into(),
         is_writable: true,
-        ..Mount::default()
+        ..ProjectMount::default()
     };
-    let conflicts = upload.judge(&[mount], &["db"], &["db"]).into_iter();
+    let conflicts = upload.plan_changes(&[mount], &["db"], &["db"]).into_iter();
     conflicts.map(|conflict| conflict.problem).collect()
 }
 
@@ -243,12 +243,12 @@ fn files() -> String {
     let root = tempfile::tempdir().unwrap();
     let checkout = &checkout(root.path());
     let hosts = shop(|hosts| hosts[0].teardown.services.push("blog".into()));
-    let comparison = Comparison {
+    let comparison = MountComparison {
         checkout,
         manifest: &checkout.manifest().unwrap(),
         options: &UpOptions::default(),
     };
-    let input = Input {
+    let input = MountInput {
         project_path: Some("data/seed".into()),
         is_missing: true,
         ..media(HostFiles::None)
@@ -273,7 +273,7 @@ fn files() -> String {
         ),
         section(
             "Files: an untracked file is mounted",
-            comparison.absence(&hosts, &input, local.as_ref(), &hosts[1]),
+            comparison.missing_mount_problem(&hosts, &input, local.as_ref(), &hosts[1]),
         ),
         section(
             "Down: an unrelated project",
@@ -303,16 +303,16 @@ fn shell_variables() -> String {
     )
 }
 
-fn media(host_files: HostFiles) -> Input {
+fn media(host_files: HostFiles) -> MountInput {
     let mount = DataMount {
         service: "db".into(),
         source: "/srv/media".into(),
         ..DataMount::default()
     };
-    Input {
+    MountInput {
         mount,
         host_files,
-        ..Input::default()
+        ..MountInput::default()
     }
 }
 
@@ -323,7 +323,7 @@ fn read_only_mounts() -> String {
     ]
     .map(|(title, files)| {
         let hosts = shop(|hosts| {
-            hosts[0].report.inputs.push(Input {
+            hosts[0].report.inputs.push(MountInput {
                 is_in_use: true,
                 ..media(HostFiles::Some(Some(1)))
             });
@@ -396,7 +396,7 @@ fn data_moves() -> String {
         ),
         plain(
             "db returns to its previous host",
-            &shop(|hosts| db(&mut hosts[1]).data = Data::HandedOver),
+            &shop(|hosts| db(&mut hosts[1]).data = DataState::HandedOver),
         ),
         plain(
             "db is listed twice",
@@ -405,7 +405,7 @@ fn data_moves() -> String {
         plain(
             "both hosts have a volume",
             &shop(|hosts| {
-                db(&mut hosts[1]).data = Data::Here;
+                db(&mut hosts[1]).data = DataState::Here;
                 let risk = FailedCheck::data_at_risk("db", Problem::default());
                 hosts[0].report.failed_checks.push(risk);
             }),
@@ -413,7 +413,7 @@ fn data_moves() -> String {
         plain(
             "the host with the data is not listed",
             &shop(|hosts| {
-                db(&mut hosts[0]).data = Data::Declared;
+                db(&mut hosts[0]).data = DataState::Declared;
                 db(&mut hosts[0]).home = Some("web-03".into());
             }),
         ),

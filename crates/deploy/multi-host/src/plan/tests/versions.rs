@@ -1,7 +1,7 @@
 use compose::files::Environment;
 
 use super::*;
-use crate::plan::versions::{Run, Versions};
+use crate::plan::versions::{VersionInputs, Versions};
 
 /// One host, where `TAG` selects the image of `web`, and `PG` that of the stateful `db`.
 struct Site {
@@ -12,7 +12,7 @@ struct Site {
 impl Site {
     fn new() -> Self {
         let mut host = Host::default();
-        for (name, data) in [("web", Data::None), ("db", Data::Here)] {
+        for (name, data) in [("web", DataState::None), ("db", DataState::Here)] {
             host.report.services.push(Service {
                 name: name.into(),
                 is_local: true,
@@ -37,7 +37,7 @@ impl Site {
             }
         }
         self.host.report.services[1].image = history.values.get("PG").cloned();
-        let run = Run {
+        let run = VersionInputs {
             hosts: std::slice::from_ref(&self.host),
             options: &UpOptions {
                 commit: Some(commit.into()),

@@ -10,7 +10,7 @@ use std::{
 use catalog::Timestamp;
 use compose::{
     options::{Stage, StageKind},
-    rules::{Action, Data},
+    rules::{Action, DataState},
 };
 use deploy_state::containers::{DeployedContainer, RunState};
 use deploy_state::{DeployEvent, DeployGoal, DeployRecord, ServiceGoal, ServiceStatus};
@@ -19,12 +19,12 @@ use sys::lock;
 
 use crate::{
     messages::{
-        Container, DataMount, Description, Extent, HostReport, ImageHistory, Request, Revision,
-        Service, Teardown, Work,
+        Container, DataMount, DiskUsage, HostDescription, HostReport, HostWork, ImageHistory,
+        ProtocolRevision, Request, Service, Teardown,
     },
     transport::{
         Frame, Session,
-        session::{Connection, Input},
+        session::{Connection, InputCloser},
     },
 };
 
@@ -42,7 +42,7 @@ pub(super) enum Fault {
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct World {
+pub(super) struct FakeCluster {
     pub(super) hosts: [FakeHost; 2],
     is_joined: bool,
     home: Option<usize>,
@@ -81,7 +81,7 @@ struct SessionState {
     stopped: Option<u32>,
 }
 
-impl World {
+impl FakeCluster {
     pub(super) fn begin_run(&self, version: u32, fault: Option<(Fault, usize)>) -> Self {
         let mut world = Self {
             version,
@@ -106,7 +106,7 @@ impl World {
         let fault = self.fault.filter(|(_, at)| *at == self.requests.len());
         self.requests.push((index, format!("{request:?}")));
         let answer = match fault {
-            Some((Fault::Error, _)) => vec![Frame::of_error(&Error::msg("injected"))],
+            Some((Fault::Error, _)) => vec![Frame::from_error(&Error::msg("injected"))],
             Some((Fault::LostRequest, _)) => Vec::new(),
             Some((Fault::Breaks(host, service, state), _)) => {
                 let host = &mut self.hosts[host];
@@ -135,29 +135,31 @@ impl World {
         }
         let host = &mut self.hosts[index];
         match request {
-            Request::Describe => return vec![Frame::of(&self.describe(index))],
+            Request::Describe => return vec![Frame::from_message(&self.describe(index))],
             Request::Lock => {
                 host.session.is_locked = true;
-                return vec![Frame::of(&false)];
+                return vec![Frame::from_message(&false)];
             }
-            Request::Offer(_) => return vec![Frame::of(&[""; 0]), Frame::of(&())],
+            Request::Offer(_) => {
+                return vec![Frame::from_message(&[""; 0]), Frame::from_message(&())];
+            }
             Request::Check(request) => {
                 host.session.checked = request.stage.services;
-                return vec![Frame::of(&self.report(index))];
+                return vec![Frame::from_message(&self.report(index))];
             }
             Request::Prepare => {
                 host.session.is_prepared = true;
-                return vec![Frame::of(&self.work(index))];
+                return vec![Frame::from_message(&self.work(index))];
             }
-            Request::Invite | Request::CreateProbe(_) => return vec![Frame::of(&"text")],
+            Request::Invite | Request::CreateProbe(_) => return vec![Frame::from_message(&"text")],
             Request::Join(_) => self.is_joined = true,
             Request::Release(request) => self.run_stage(index, request.stage),
-            Request::FindProbe(..) => return vec![Frame::of(&false)],
+            Request::FindProbe(..) => return vec![Frame::from_message(&false)],
             Request::Measure(_) => {
                 let has_data = !host.volume.is_empty() && !host.is_unfinished_copy;
-                return vec![Frame::of(&Extent {
+                return vec![Frame::from_message(&DiskUsage {
                     has_data,
-                    ..Extent::default()
+                    ..DiskUsage::default()
                 })];
             }
             Request::Stop(_) => host.session.stopped = host.running.remove("db"),
@@ -178,12 +180,12 @@ impl World {
             Request::AbortMove(_) => {
                 host.running.remove("db");
                 host.is_unfinished_copy = true;
-                return vec![Frame::of(&true)];
+                return vec![Frame::from_message(&true)];
             }
             Request::RevertMove(_) => {
                 self.home = Some(index);
                 host.restart_database();
-                return vec![Frame::of(&[""; 0])];
+                return vec![Frame::from_message(&[""; 0])];
             }
             Request::Begin { revision, .. } => {
                 let goal = DeployGoal {
@@ -195,13 +197,13 @@ impl World {
             Request::Finish(_) => host.note(DeployEvent::Finished),
             Request::Compare => {
                 self.worked_at_last_check[index] = host.works();
-                return vec![Frame::of(&host.compare(HOSTS[index], true))];
+                return vec![Frame::from_message(&host.compare(HOSTS[index], true))];
             }
-            Request::ImageHistory(_) => return vec![Frame::of(&ImageHistory::default())],
+            Request::ImageHistory(_) => return vec![Frame::from_message(&ImageHistory::default())],
             Request::RequireRoot | Request::RemoveProbe | Request::RecordSuccess { .. } => {}
             other => return vec![self.take_down(index, other)],
         }
-        vec![Frame::of(&())]
+        vec![Frame::from_message(&())]
     }
 
     fn take_down(&mut self, index: usize, request: Request) -> Frame {
@@ -214,7 +216,7 @@ impl World {
                 let host = &mut self.hosts[index];
                 host.session.is_prepared = true;
                 host.session.removes_volumes = removes_volumes;
-                return Frame::of(&Teardown {
+                return Frame::from_message(&Teardown {
                     is_managed: true,
                     services: host.running.keys().cloned().collect(),
                     dependencies,
@@ -238,14 +240,14 @@ impl World {
             }
             other => panic!("neither `up` nor `down` sends {other:?}"),
         }
-        Frame::of(&())
+        Frame::from_message(&())
     }
 
     pub(super) fn has_data(&self) -> bool {
         self.hosts.iter().any(|host| host.volume == ROWS)
     }
 
-    fn describe(&self, index: usize) -> Description {
+    fn describe(&self, index: usize) -> HostDescription {
         let host = &self.hosts[index];
         let mut members = vec![HOSTS[index].to_owned()];
         members.extend(self.is_joined.then(|| HOSTS[1 - index].to_owned()));
@@ -255,14 +257,14 @@ impl World {
             is_running: true,
             ..Container::default()
         };
-        Description {
-            revision: Revision::CURRENT,
+        HostDescription {
+            revision: ProtocolRevision::CURRENT,
             name: HOSTS[index].into(),
             has_key: self.is_joined,
             members,
             services: host.placed.clone(),
             containers: host.running.keys().map(container).collect(),
-            ..Description::default()
+            ..HostDescription::default()
         }
     }
 
@@ -277,9 +279,9 @@ impl World {
         };
         let database = Service {
             data: match self.home {
-                _ if host.volume.is_empty() || host.is_unfinished_copy => Data::Declared,
-                Some(home) if home == index => Data::Here,
-                _ => Data::HandedOver,
+                _ if host.volume.is_empty() || host.is_unfinished_copy => DataState::Declared,
+                Some(home) if home == index => DataState::Here,
+                _ => DataState::HandedOver,
             },
             data_mounts: vec![DataMount {
                 service: "db".into(),
@@ -298,17 +300,17 @@ impl World {
         }
     }
 
-    fn work(&self, index: usize) -> Work {
+    fn work(&self, index: usize) -> HostWork {
         let host = &self.hosts[index];
         let action = |name: &String| match host.running.get(name) {
             None => Some((name.clone(), Action::Start)),
             Some(version) => (*version != self.version || host.broken.contains_key(name))
                 .then(|| (name.clone(), Action::Replace)),
         };
-        Work {
+        HostWork {
             actions: host.session.checked.iter().filter_map(action).collect(),
             has_more: host.placed != host.session.checked,
-            ..Work::default()
+            ..HostWork::default()
         }
     }
 
@@ -415,7 +417,7 @@ impl FakeHost {
     }
 
     fn checksum(&self) -> Frame {
-        Frame::of(&String::from_utf8_lossy(&self.volume))
+        Frame::from_message(&String::from_utf8_lossy(&self.volume))
     }
 
     fn restart_database(&mut self) {
@@ -427,12 +429,12 @@ impl FakeHost {
 
 #[derive(Debug, Clone)]
 struct FakeConnection {
-    world: Arc<Mutex<World>>,
+    world: Arc<Mutex<FakeCluster>>,
     index: usize,
     answers: Arc<Mutex<VecDeque<Frame>>>,
 }
 
-pub(super) fn connect(world: &Arc<Mutex<World>>) -> Vec<Result<Session, Error>> {
+pub(super) fn connect(world: &Arc<Mutex<FakeCluster>>) -> Vec<Result<Session, Error>> {
     let open = |index| {
         let greeting = lock(world).handle(index, Request::Describe);
         let connection = FakeConnection {
@@ -442,7 +444,7 @@ pub(super) fn connect(world: &Arc<Mutex<World>>) -> Vec<Result<Session, Error>> 
         };
         Ok(Session {
             destination: HOSTS[index].into(),
-            revision: Revision::default(),
+            revision: ProtocolRevision::default(),
             has_banner: false,
             connection: Box::new(connection),
         })
@@ -478,12 +480,12 @@ impl Connection for FakeConnection {
         answer.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 
-    fn input(&self) -> Arc<dyn Input> {
+    fn input(&self) -> Arc<dyn InputCloser> {
         Arc::new(self.clone())
     }
 }
 
-impl Input for FakeConnection {
+impl InputCloser for FakeConnection {
     fn close(&self) {
         lock(&self.world).close(self.index);
     }

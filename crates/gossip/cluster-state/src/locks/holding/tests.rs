@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use catalog::{HomeReason, Homes, Occasion, Timestamp};
+use catalog::{DecisionContext, HomeReason, Homes, Timestamp};
 use discovery::docker::jobs::{Job, Jobs};
 use routes::View;
 
@@ -9,16 +9,16 @@ use super::*;
 /// The host `a`, which grants every lock. The home of `shop/db` is `b`, whose responses the test
 /// must supply.
 struct Rig {
-    holding: Holding,
-    seen: Observation,
+    holding: HolderMachine,
+    seen: LockContext,
     /// The lock requests sent to `a`.
-    questions: Vec<LockQuestion>,
+    questions: Vec<GrantorRequest>,
 }
 
 impl Rig {
     fn new() -> Self {
         let mut homes = Homes::default();
-        let occasion = Occasion {
+        let occasion = DecisionContext {
             by: "b",
             reason: HomeReason::FirstStart,
             now: Timestamp::EPOCH,
@@ -28,7 +28,7 @@ impl Rig {
         let mut view = View::empty("a", "lab");
         view.is_routing = true;
         Arc::make_mut(&mut view.host).homes = Arc::new(homes);
-        let seen = Observation {
+        let seen = LockContext {
             view: Arc::new(view),
             members: Arc::default(),
             address: ([10, 0, 0, 1], 7946).into(),
@@ -39,7 +39,7 @@ impl Rig {
             now: Instant::now(),
         };
         Self {
-            holding: Holding::new(&seen),
+            holding: HolderMachine::new(&seen),
             seen,
             questions: Vec::new(),
         }
@@ -50,16 +50,20 @@ impl Rig {
             if let Action::Ask(grantor, question) = action
                 && grantor == "a"
             {
-                self.holding
-                    .handle_answer("a", &question, Ok(LockAnswer::default()), &self.seen);
+                self.holding.handle_response(
+                    "a",
+                    &question,
+                    Ok(GrantorResponse::default()),
+                    &self.seen,
+                );
                 self.questions.push(question);
             }
         }
     }
 
-    fn attempt(&mut self, job: &str, dependency: &str) -> oneshot::Receiver<Outcome> {
+    fn attempt(&mut self, job: &str, dependency: &str) -> oneshot::Receiver<LockOutcome> {
         let (outcome_tx, outcome_rx) = oneshot::channel();
-        let request = Request::Job {
+        let request = HolderRequest::Job {
             job: job.to_owned(),
             dependencies: vec![dependency.to_owned()],
             outcome_tx,
@@ -69,15 +73,15 @@ impl Rig {
         outcome_rx
     }
 
-    fn answer_of_home(&mut self, answer: Result<LockAnswer, String>) {
-        let question = self.seen.lock_question("shop/migrate");
+    fn answer_of_home(&mut self, answer: Result<GrantorResponse, String>) {
+        let question = self.seen.lock_request("shop/migrate");
         self.holding
-            .handle_answer("b", &question, answer, &self.seen);
+            .handle_response("b", &question, answer, &self.seen);
         self.execute();
     }
 
     /// Returns the lock requests that are due after this time.
-    fn pass(&mut self, time: Duration) -> &[LockQuestion] {
+    fn pass(&mut self, time: Duration) -> &[GrantorRequest] {
         self.questions.clear();
         self.seen.now += time;
         self.holding.handle_timeout(&self.seen);
@@ -86,8 +90,8 @@ impl Rig {
     }
 }
 
-fn unlock(job: &str) -> LockQuestion {
-    LockQuestion::Unlock {
+fn unlock(job: &str) -> GrantorRequest {
+    GrantorRequest::Unlock {
         job: job.to_owned(),
         host: "a".to_owned(),
     }
@@ -98,8 +102,8 @@ fn silent_grantor_delays_no_unrelated_lock() {
     let mut rig = Rig::new();
     let mut delayed_rx = rig.attempt("shop/migrate", "shop/db");
     let outcome = rig.attempt("blog/build", "blog/cache").try_recv();
-    assert!(matches!(outcome, Ok(Outcome::Granted(None))));
-    let renewal = rig.seen.lock_question("blog/build");
+    assert!(matches!(outcome, Ok(LockOutcome::Granted(None))));
+    let renewal = rig.seen.lock_request("blog/build");
     assert_eq!(rig.pass(RENEW_INTERVAL), [renewal]);
     let ended = Job {
         starts: 1,
@@ -111,7 +115,7 @@ fn silent_grantor_delays_no_unrelated_lock() {
 
     assert!(delayed_rx.try_recv().is_err());
     rig.answer_of_home(Err("is silent".to_owned()));
-    let Ok(Outcome::Failed(problem)) = delayed_rx.try_recv() else {
+    let Ok(LockOutcome::Failed(problem)) = delayed_rx.try_recv() else {
         panic!("the attempt has not failed");
     };
     assert_eq!(problem.cause, "b, which has the data of shop/db, is silent");
@@ -124,17 +128,17 @@ fn requests_during_a_round_wait_for_its_end_and_are_bounded() {
     let _waiting: Vec<_> = attempts.collect();
     assert_eq!(rig.questions.len(), 1);
     for _ in ["grant", "renewal"] {
-        assert!(!rig.holding.has_room());
-        rig.answer_of_home(Ok(LockAnswer::default()));
+        assert!(!rig.holding.has_capacity());
+        rig.answer_of_home(Ok(GrantorResponse::default()));
     }
-    assert!(rig.holding.has_room());
+    assert!(rig.holding.has_capacity());
 }
 
 #[test]
 fn grant_that_nobody_receives_is_released() {
     let mut rig = Rig::new();
     drop(rig.attempt("shop/migrate", "shop/db"));
-    rig.answer_of_home(Ok(LockAnswer::default()));
+    rig.answer_of_home(Ok(GrantorResponse::default()));
     assert_eq!(rig.questions.last(), Some(&unlock("shop/migrate")));
 }
 
@@ -157,9 +161,9 @@ fn ended_turn_is_released_and_leaves_no_timer() {
     let mut rig = Rig::new();
     let (outcome_tx, mut outcome_rx) = oneshot::channel();
     let service = "shop/worker".to_owned();
-    let end = Request::EndTurn(service.clone());
+    let end = HolderRequest::ReleaseDeployLock(service.clone());
     for request in [
-        Request::Turn {
+        HolderRequest::DeployLock {
             service,
             outcome_tx,
         },
@@ -168,7 +172,10 @@ fn ended_turn_is_released_and_leaves_no_timer() {
         rig.holding.handle_request(request, &rig.seen);
     }
     rig.execute();
-    assert!(matches!(outcome_rx.try_recv(), Ok(Outcome::Granted(None))));
+    assert!(matches!(
+        outcome_rx.try_recv(),
+        Ok(LockOutcome::Granted(None))
+    ));
     assert_eq!(rig.questions.last(), Some(&unlock("deploy of shop/worker")));
     assert_eq!(rig.holding.poll_timeout(), None);
 }

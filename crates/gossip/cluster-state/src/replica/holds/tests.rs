@@ -3,12 +3,12 @@ use health::LocalUpdate;
 
 use super::*;
 use crate::{
-    drains::DrainOrder,
+    drains::DrainOperation,
     test_cluster::{now, service},
 };
 
 const WEB: &str = "shop/web";
-const DRAIN: DrainOrder = DrainOrder::Drain { timeout: None };
+const DRAIN: DrainOperation = DrainOperation::Drain { timeout: None };
 
 fn web(host: &str, id: &str, status: Status) -> Service {
     let mut record = service(host, id, 100, status);
@@ -25,19 +25,19 @@ fn find(replica: &mut Replica, id: &str, status: Status) {
         can_serve: status == Draining,
         container_names: Vec::new(),
     };
-    replica.local(update, now(100));
+    replica.handle_local_update(update, now(100));
     replica.review_holds(now(100));
 }
 
 fn take(replica: &mut Replica, service: &str, second: u64) -> Result<(), TooManyHolds> {
     let except = vec!["old".to_owned()];
-    replica.order_hold(service, HoldOrder::Take { except }, now(second))
+    replica.apply_hold_command(service, HoldOperation::Take { except }, now(second))
 }
 
 /// A replica with the healthy instances `old` and `new`, where `new` has started under a hold.
 fn holding() -> Replica {
     let mut replica = Replica::new("me", "default", [], now(100));
-    replica.joined(now(100));
+    replica.finish_first_join(now(100));
     find(&mut replica, "old", Alive);
     take(&mut replica, WEB, 100).unwrap();
     find(&mut replica, "new", Alive);
@@ -68,13 +68,13 @@ fn held_instance_serves_when_no_other_can_and_then_goes_on() {
         let mut replica = holding();
         let mut copy = web("b", "copy", Alive);
         copy.traits.set_data();
-        replica.remote(copy, now(100));
-        replica.remote(web("c", "other", Alive), now(100));
+        replica.merge_remote(copy, now(100));
+        replica.merge_remote(web("c", "other", Alive), now(100));
         find(&mut replica, "old", end);
         assert_eq!(status_at(&mut replica, 100), Draining);
         replica.member_down("c", now(101));
         assert_eq!(status_at(&mut replica, 101), Alive);
-        replica.remote(web("d", "later", Alive), now(102));
+        replica.merge_remote(web("d", "later", Alive), now(102));
         take(&mut replica, WEB, 102).unwrap();
         assert_eq!(status_at(&mut replica, 102), Alive);
     }
@@ -90,24 +90,26 @@ fn stopping_instance_is_no_substitute() {
 #[test]
 fn hold_and_drain_do_not_end_each_other() {
     let mut replica = holding();
-    let undrained = replica.order_drain("new", DrainOrder::Undrain, now(101));
+    let undrained = replica.apply_drain_command("new", DrainOperation::Undrain, now(101));
     assert_eq!(undrained.unwrap().status, Draining);
-    replica.order_drain("new", DRAIN, now(101));
-    replica.order_hold(WEB, HoldOrder::End, now(101)).unwrap();
+    replica.apply_drain_command("new", DRAIN, now(101));
+    replica
+        .apply_hold_command(WEB, HoldOperation::End, now(101))
+        .unwrap();
     assert_eq!(status_at(&mut replica, 101), Draining);
-    replica.order_drain("new", DrainOrder::Undrain, now(102));
+    replica.apply_drain_command("new", DrainOperation::Undrain, now(102));
     assert_eq!(status_at(&mut replica, 102), Alive);
 }
 
 #[test]
 fn next_agent_without_stored_drains_restores_a_drain_but_no_hold() {
-    for (order, expected) in [(DrainOrder::Undrain, Alive), (DRAIN, Draining)] {
+    for (order, expected) in [(DrainOperation::Undrain, Alive), (DRAIN, Draining)] {
         let mut previous = holding();
-        previous.order_drain("new", order, now(100));
+        previous.apply_drain_command("new", order, now(100));
         let mut next = Replica::new("me", "default", [], now(102));
-        next.remote(previous.record("me", "new").unwrap().clone(), now(102));
+        next.merge_remote(previous.record("me", "new").unwrap().clone(), now(102));
         find(&mut next, "new", Alive);
-        next.joined(now(102));
+        next.finish_first_join(now(102));
         assert_eq!(status_at(&mut next, 102), expected);
     }
 }

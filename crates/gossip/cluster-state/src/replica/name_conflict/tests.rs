@@ -6,19 +6,19 @@ use catalog::Status;
 use discovery::SourceName;
 use health::LocalUpdate;
 
-use super::super::{Effects, Kind, tests::Observed};
+use super::super::{Kind, ReplicaEffects, tests::TestReplica};
 use super::*;
 use crate::test_cluster::{checked, now, service};
 
 /// Three replicas that receive all of each other's records. The first two are both named `twin`.
-struct Twins {
-    replicas: [Observed; 3],
+struct NameConflictCluster {
+    replicas: [TestReplica; 3],
     at: u64,
     records_sent: usize,
     foreign: [usize; 3],
 }
 
-impl Twins {
+impl NameConflictCluster {
     /// The first host named `twin` announces its instances at second 100; the third host knows
     /// them.
     fn new(instances: &[&str]) -> Self {
@@ -66,7 +66,7 @@ impl Twins {
     }
 
     /// Delivers the broadcasts of `from` and all replies, until there are none.
-    fn deliver(&mut self, from: usize, effects: Effects) {
+    fn deliver(&mut self, from: usize, effects: ReplicaEffects) {
         let mut in_transit = vec![(from, effects)];
         while let Some((from, effects)) = in_transit.pop() {
             self.foreign[from] += effects.foreign.len();
@@ -111,8 +111,8 @@ impl Twins {
     }
 }
 
-fn started(name: &str, at: u64) -> Observed {
-    let mut replica = Observed::new(name, "c", [SourceName::Docker], now(at));
+fn started(name: &str, at: u64) -> TestReplica {
+    let mut replica = TestReplica::new(name, "c", [SourceName::Docker], now(at));
     for member in ["twin", "third"] {
         replica.member_up(member, Kind::Ours, now(at));
     }
@@ -127,7 +127,7 @@ fn records_of(replica: &Replica) -> Vec<Service> {
 #[test]
 fn hosts_of_one_name_keep_each_others_records() {
     for conflict_reported in [true, false] {
-        let mut twins = Twins::new(&["a", "b"]);
+        let mut twins = NameConflictCluster::new(&["a", "b"]);
         twins.at += 3600;
         if conflict_reported {
             twins.replicas[1].name_conflict_confirmed(now(twins.at));
@@ -148,7 +148,7 @@ fn hosts_of_one_name_keep_each_others_records() {
 
 #[test]
 fn unreported_name_conflict_is_refuted_once() {
-    let mut twins = Twins::new(&["a"]);
+    let mut twins = NameConflictCluster::new(&["a"]);
     twins.at += 3600;
     twins.records_sent = 0;
     twins.start(1, &[]);
@@ -162,7 +162,7 @@ fn unreported_name_conflict_is_refuted_once() {
 #[test]
 fn shared_instance_causes_no_endless_refutations() {
     for conflict_reported in [true, false] {
-        let mut twins = Twins::new(&["a", "same"]);
+        let mut twins = NameConflictCluster::new(&["a", "same"]);
         twins.at += 3600;
         twins.start(1, &["b", "same"]);
         twins.run(600, conflict_reported);
@@ -179,7 +179,7 @@ fn shared_instance_causes_no_endless_refutations() {
 
 #[test]
 fn records_of_a_conflicting_host_end_with_it() {
-    let mut twins = Twins::new(&["a"]);
+    let mut twins = NameConflictCluster::new(&["a"]);
     twins.at += 3600;
     twins.start(1, &["b"]);
     twins.run(600, true);

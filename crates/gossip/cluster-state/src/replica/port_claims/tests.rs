@@ -12,16 +12,16 @@ use rand_pcg::Pcg64Mcg;
 use routes::Routes;
 
 use crate::{
-    drains::DrainOrder,
-    state_machine::Core,
-    test_cluster::{Lab, STEP, checked, member, service},
+    drains::DrainOperation,
+    state_machine::ClusterMachine,
+    test_cluster::{STEP, TestCluster, checked, member, service},
 };
 
 const PORT: u16 = 5432;
 
 /// A cluster, and the containers of its hosts.
-struct World {
-    lab: Lab,
+struct PortCluster {
+    lab: TestCluster,
     /// Containers by ID, each with its host. The status is the result of the health check.
     containers: BTreeMap<String, (usize, Service)>,
     /// The service that no host may route the port to.
@@ -30,9 +30,9 @@ struct World {
     rng: Pcg64Mcg,
 }
 
-impl World {
+impl PortCluster {
     fn new(clock_errors: &[i64], seed: u64) -> Self {
-        let mut lab = Lab::new(clock_errors);
+        let mut lab = TestCluster::new(clock_errors);
         for host in 1..clock_errors.len() {
             lab.join(host, 0);
         }
@@ -89,8 +89,8 @@ impl World {
     }
 
     fn drain(&mut self, id: &str) {
-        let order = DrainOrder::Drain { timeout: None };
-        let drain = |core: &mut Core, now| core.order_drain(id, order, now);
+        let order = DrainOperation::Drain { timeout: None };
+        let drain = |core: &mut ClusterMachine, now| core.apply_drain_command(id, order, now);
         self.lab.command(self.containers[id].0, drain).unwrap();
         self.run(1);
     }
@@ -98,7 +98,7 @@ impl World {
     /// Restarts agents together. They report their containers in the given order of hosts, and check them a little later.
     fn restart(&mut self, hosts: &[usize], says_farewell: bool, keeps_files: bool) {
         for &host in hosts.iter().filter(|_| says_farewell) {
-            self.lab.command(host, Core::farewell);
+            self.lab.command(host, ClusterMachine::deregister_all);
         }
         self.run_steps(2);
         for &host in hosts {
@@ -118,7 +118,7 @@ impl World {
                 self.lab.rejoin(host, through);
             }
             self.run_steps(1);
-            self.lab.command(host, Core::joined);
+            self.lab.command(host, ClusterMachine::first_join_attempted);
         }
         for &host in hosts {
             self.run_steps(5);
@@ -133,7 +133,7 @@ impl World {
     fn add_host(&mut self) {
         let host = self.lab.start(0);
         self.lab.join(host, 0);
-        self.lab.command(host, Core::joined);
+        self.lab.command(host, ClusterMachine::first_join_attempted);
         self.run(2);
     }
 
@@ -164,13 +164,17 @@ impl World {
     }
 
     fn routes(&self, host: usize) -> Routes {
-        Routes::of(self.lab.hosts[host].core.snapshot())
+        Routes::from_snapshot(self.lab.hosts[host].core.snapshot())
     }
 
     /// The owner of the port on each host; none on a host that does not route yet.
     fn owners(&self) -> Vec<Option<String>> {
         let owner = |host: usize| {
-            let is_ready = self.lab.hosts[host].core.replica().awaited().is_empty();
+            let is_ready = self.lab.hosts[host]
+                .core
+                .replica()
+                .pending_steps()
+                .is_empty();
             let routes = is_ready.then(|| self.routes(host))?;
             Some(routes.by_port.get(&PORT)?.service.clone())
         };
@@ -198,7 +202,7 @@ fn unchecked(record: &Service) -> LocalUpdate {
 
 #[test]
 fn port_passes_on_after_a_minute_without_an_instance() {
-    let mut world = World::contested(&[0, 200, -200], 0);
+    let mut world = PortCluster::contested(&[0, 200, -200], 0);
     world.remove("shop-1");
     world.add_host();
     world.run(57);
@@ -213,7 +217,7 @@ fn port_passes_on_after_a_minute_without_an_instance() {
 
 #[test]
 fn newcomer_waits_for_a_reserved_port() {
-    let mut world = World::contested(&[0, 0], 0);
+    let mut world = PortCluster::contested(&[0, 0], 0);
     world.remove("wiki-1");
     world.remove("shop-1");
     world.run(10);
@@ -226,7 +230,7 @@ fn newcomer_waits_for_a_reserved_port() {
 
 #[test]
 fn port_passes_on_at_once_after_the_last_instance_was_drained() {
-    let mut world = World::contested(&[0, 0], 0);
+    let mut world = PortCluster::contested(&[0, 0], 0);
     world.drain("shop-1");
     world.start(1, "shop-2", 200, Status::Unhealthy);
     world.remove("shop-1");
@@ -241,7 +245,7 @@ fn port_passes_on_at_once_after_the_last_instance_was_drained() {
 
 #[test]
 fn container_that_was_never_healthy_takes_neither_port_nor_mode() {
-    let mut world = World::new(&[0, 0, 0], 0);
+    let mut world = PortCluster::new(&[0, 0, 0], 0);
     world.start(0, "shop-1", 1, Status::Alive);
     world.run(1);
     world.forbidden = Some("test");
@@ -264,7 +268,7 @@ fn container_that_was_never_healthy_takes_neither_port_nor_mode() {
 
 #[test]
 fn deploy_changes_the_mode_without_a_pause() {
-    let mut world = World::new(&[0, 0], 0);
+    let mut world = PortCluster::new(&[0, 0], 0);
     world.start(0, "shop-1", 1, Status::Alive);
     world.run(1);
     let mut next = world.container(1, "shop-2", 2, Status::Alive);
@@ -277,8 +281,8 @@ fn deploy_changes_the_mode_without_a_pause() {
 
 #[test]
 fn next_version_of_an_image_without_a_service_name_takes_the_port_at_once() {
-    let mut world = World::new(&[0, 0], 0);
-    let start = |world: &mut World, image: &str| {
+    let mut world = PortCluster::new(&[0, 0], 0);
+    let start = |world: &mut PortCluster, image: &str| {
         let mut record = world.container(0, image, 1, Status::Alive);
         record.image = image.to_owned();
         world.start_container(0, record);
@@ -294,7 +298,7 @@ fn next_version_of_an_image_without_a_service_name_takes_the_port_at_once() {
 #[test]
 fn crashed_owner_keeps_the_port_for_a_minute() {
     for (shown_for, owner) in [(10, None), (70, Some("wiki"))] {
-        let mut world = World::new(&[0, 0], 0);
+        let mut world = PortCluster::new(&[0, 0], 0);
         world.start(0, "shop-1", 1, Status::Alive);
         let crashed = LocalUpdate::Crashed {
             service: world.container(0, "shop-1", 1, Status::Unhealthy),
@@ -312,7 +316,7 @@ fn crashed_owner_keeps_the_port_for_a_minute() {
 
 #[test]
 fn owner_in_a_restart_loop_keeps_the_port_from_an_earlier_claim() {
-    let mut world = World::contested(&[0, 0], 0);
+    let mut world = PortCluster::contested(&[0, 0], 0);
     let crashed = LocalUpdate::Crashed {
         service: world.container(0, "shop-1", 100, Status::Unhealthy),
         ended: Timestamp::EPOCH.plus(Duration::from_secs(200)),
@@ -326,7 +330,7 @@ fn owner_in_a_restart_loop_keeps_the_port_from_an_earlier_claim() {
 
 #[test]
 fn owner_that_announces_no_port_keeps_it_until_a_minute_after_its_end() {
-    let mut world = World::contested(&[0, 0], 0);
+    let mut world = PortCluster::contested(&[0, 0], 0);
     let portless = Service {
         ports: Some(Vec::new()),
         ..world.container(0, "shop-1", 100, Status::Unhealthy)
@@ -348,7 +352,7 @@ fn owner_that_announces_no_port_keeps_it_until_a_minute_after_its_end() {
 
 #[test]
 fn workers_that_were_never_healthy_give_way_even_after_a_restart() {
-    let mut world = World::new(&[0, 0, 0], 0);
+    let mut world = PortCluster::new(&[0, 0, 0], 0);
     world.start(0, "worker-1", 1, Status::Unhealthy);
     world.start(1, "worker-2", 1, Status::Unhealthy);
     world.start(1, "worker-3", 1, Status::Unhealthy);
@@ -361,7 +365,7 @@ fn workers_that_were_never_healthy_give_way_even_after_a_restart() {
 
 #[test]
 fn failed_owner_keeps_the_port_through_an_upgrade() {
-    let mut world = World::contested(&[0, 0, 0], 0);
+    let mut world = PortCluster::contested(&[0, 0, 0], 0);
     world.check("shop-1", Status::Unhealthy);
     for host in 0..3 {
         world.restart(&[host], false, false);
@@ -373,7 +377,7 @@ fn failed_owner_keeps_the_port_through_an_upgrade() {
 #[test]
 fn age_decides_when_all_agents_start_without_any_memory() {
     for (rival_host, order) in [(1, [0, 1]), (1, [1, 0]), (0, [0, 1])] {
-        let mut world = World::new(&[0, 0], 0);
+        let mut world = PortCluster::new(&[0, 0], 0);
         world.start(0, "shop-1", 1, Status::Alive);
         world.start(rival_host, "blog-1", 2, Status::Alive);
         world.start(0, "worker-1", 0, Status::Unhealthy);
@@ -384,17 +388,19 @@ fn age_decides_when_all_agents_start_without_any_memory() {
 
 #[test]
 fn age_decides_against_an_agent_that_never_waits() {
-    let mut world = World::new(&[0, 0, 0], 0);
+    let mut world = PortCluster::new(&[0, 0, 0], 0);
     world.start(0, "shop-1", 1, Status::Alive);
     world.start(1, "wiki-1", 2, Status::Alive);
     // The record of `wiki` as a released agent writes it.
     let wiki = world.containers["wiki-1"].1.clone();
     world.remove("wiki-1");
-    world.lab.command(0, Core::farewell);
+    world.lab.command(0, ClusterMachine::deregister_all);
     world.lab.restart(0, false);
     let meta = r#"{"Generation":1,"Queries":2}"#;
     let joined = Event::Joined(member("old", 9, meta));
-    world.lab.command(0, |core, now| core.gossip(joined, now));
+    world
+        .lab
+        .command(0, |core, now| core.handle_gossip_event(joined, now));
     let record = Service {
         hostname: "old".into(),
         ..wiki
@@ -405,7 +411,7 @@ fn age_decides_against_an_agent_that_never_waits() {
     world
         .lab
         .local(0, checked(world.containers["shop-1"].1.clone()));
-    world.lab.command(0, Core::joined);
+    world.lab.command(0, ClusterMachine::first_join_attempted);
     world.run(7);
     assert_eq!(world.routes(0).by_port[&PORT].service, "shop");
 }
@@ -413,7 +419,7 @@ fn age_decides_against_an_agent_that_never_waits() {
 #[test]
 fn port_of_a_lost_host_returns_with_that_host() {
     for lost in [0, 1] {
-        let mut world = World::contested(&[0, 0, 0], 0);
+        let mut world = PortCluster::contested(&[0, 0, 0], 0);
         world.lab.isolate(lost);
         world.run(59);
         world.forbidden = None;
@@ -430,7 +436,7 @@ fn port_of_a_lost_host_returns_with_that_host() {
 
 /// An event that must not move the port.
 #[derive(Debug, Clone)]
-enum Harmless {
+enum HarmlessEvent {
     /// The owner's container is replaced on a host, after a gap in which something else happens.
     Replace(usize, u32, Box<Self>),
     /// The owner's next container starts on a host, and the previous one is drained and removed.
@@ -443,24 +449,24 @@ enum Harmless {
     Wait(u32),
 }
 
-fn any_harmless() -> impl Strategy<Value = Harmless> {
+fn any_harmless() -> impl Strategy<Value = HarmlessEvent> {
     let anytime = || {
         let order = Just(vec![0, 1, 2]).prop_shuffle();
         prop_oneof![
-            any::<bool>().prop_map(Harmless::ReplaceRival),
+            any::<bool>().prop_map(HarmlessEvent::ReplaceRival),
             (0..3_usize, any::<bool>())
-                .prop_map(|(host, farewell)| Harmless::RestartAgent(host, farewell)),
+                .prop_map(|(host, farewell)| HarmlessEvent::RestartAgent(host, farewell)),
             (order, any::<bool>())
-                .prop_map(|(order, farewell)| Harmless::RestartAll(order, farewell)),
-            Just(Harmless::Join),
+                .prop_map(|(order, farewell)| HarmlessEvent::RestartAll(order, farewell)),
+            Just(HarmlessEvent::Join),
         ]
     };
     prop_oneof![
         3 => (0..3_usize, 0..40_u32, anytime())
-            .prop_map(|(host, gap, event)| Harmless::Replace(host, gap, Box::new(event))),
-        1 => (0..3_usize).prop_map(Harmless::Deploy),
-        2 => any::<bool>().prop_map(Harmless::Check),
-        1 => (0..100_u32).prop_map(Harmless::Wait),
+            .prop_map(|(host, gap, event)| HarmlessEvent::Replace(host, gap, Box::new(event))),
+        1 => (0..3_usize).prop_map(HarmlessEvent::Deploy),
+        2 => any::<bool>().prop_map(HarmlessEvent::Check),
+        1 => (0..100_u32).prop_map(HarmlessEvent::Wait),
         4 => anytime(),
     ]
 }
@@ -472,40 +478,42 @@ fn status(is_healthy: bool) -> Status {
     }
 }
 
-impl World {
+impl PortCluster {
     fn id_of(&self, service: &str) -> String {
         let mut ids = self.containers.keys();
         ids.find(|id| id.starts_with(service)).unwrap().clone()
     }
 
-    fn undergo(&mut self, event: &Harmless, number: u64) {
+    fn apply_event(&mut self, event: &HarmlessEvent, number: u64) {
         let next = format!("shop-{number}");
         match event {
-            Harmless::Replace(host, gap, meanwhile) => {
+            HarmlessEvent::Replace(host, gap, meanwhile) => {
                 self.remove(&self.id_of("shop"));
-                self.undergo(meanwhile, number);
+                self.apply_event(meanwhile, number);
                 self.run(*gap);
                 self.start(*host, &next, 100 + number, Status::Alive);
             }
-            Harmless::Deploy(host) => {
+            HarmlessEvent::Deploy(host) => {
                 let previous = self.id_of("shop");
                 self.start(*host, &next, 100 + number, Status::Alive);
                 self.drain(&previous);
                 self.remove(&previous);
             }
-            Harmless::Check(is_healthy) => self.check(&self.id_of("shop"), status(*is_healthy)),
-            Harmless::ReplaceRival(is_healthy) => {
+            HarmlessEvent::Check(is_healthy) => {
+                self.check(&self.id_of("shop"), status(*is_healthy));
+            }
+            HarmlessEvent::ReplaceRival(is_healthy) => {
                 self.remove(&self.id_of("wiki"));
                 self.start(1, &format!("wiki-{number}"), 1, status(*is_healthy));
             }
-            Harmless::RestartAgent(host, farewell) => self.restart(&[*host], *farewell, true),
-            Harmless::RestartAll(order, farewell) => {
+            HarmlessEvent::RestartAgent(host, farewell) => self.restart(&[*host], *farewell, true),
+            HarmlessEvent::RestartAll(order, farewell) => {
                 let later = 3..self.lab.hosts.len();
                 let hosts = Vec::from_iter(order.iter().copied().chain(later));
                 self.restart(&hosts, *farewell, true);
             }
-            Harmless::Join => self.add_host(),
-            Harmless::Wait(seconds) => self.run(*seconds),
+            HarmlessEvent::Join => self.add_host(),
+            HarmlessEvent::Wait(seconds) => self.run(*seconds),
         }
         self.run_steps(3);
     }
@@ -524,9 +532,9 @@ proptest! {
         clock_errors in any_clock_errors(),
         seed: u64,
     ) {
-        let mut world = World::contested(&clock_errors, seed);
+        let mut world = PortCluster::contested(&clock_errors, seed);
         for (number, event) in (2..).zip(&events) {
-            world.undergo(event, number);
+            world.apply_event(event, number);
         }
         world.run(70);
         world.add_host();
@@ -540,7 +548,7 @@ proptest! {
         clock_errors in any_clock_errors(),
         seed: u64,
     ) {
-        let mut world = World::new(&clock_errors, seed);
+        let mut world = PortCluster::new(&clock_errors, seed);
         for (number, (kind, host, service, flag, pause)) in (0..).zip(events) {
             let id = format!("{}-{host}", ["shop", "wiki", "blog"][service]);
             let is_isolated = world.lab.hosts.iter().any(|host| host.cut_off);

@@ -10,8 +10,8 @@ use super::{
 };
 use crate::{
     member_meta::Kind,
-    replica::{Effects, Replica},
-    state_machine::{Action, Core},
+    replica::{Replica, ReplicaEffects},
+    state_machine::{Action, ClusterMachine},
     test_cluster::{now, service},
 };
 
@@ -22,7 +22,7 @@ fn record(host: &str, id: usize, seconds: u64, status: Status) -> Service {
 /// An agent with the members `h0` to `h3`.
 fn agent(name: &str) -> Replica {
     let mut replica = Replica::new(name, "c", [], now(100));
-    replica.joined(now(100));
+    replica.finish_first_join(now(100));
     for host in 0..4 {
         replica.member_up(&format!("h{host}"), Kind::Ours, now(100));
     }
@@ -42,7 +42,7 @@ fn head() -> MessageHeader {
 }
 
 fn receive(replica: &mut Replica, record: Service) {
-    replica.remote(record, now(200));
+    replica.merge_remote(record, now(200));
     assert!(replica.effects.rejected.is_empty());
 }
 
@@ -86,7 +86,7 @@ fn records_in(list: &[u8]) -> Vec<Service> {
 /// Runs a whole exchange that `one` starts. The network drops a message if `lost` returns `true`.
 fn exchange(one: &mut Replica, other: &mut Replica, mut lost: impl FnMut() -> bool) -> Cost {
     let mut cost = Cost::default();
-    let opening = opening(one.snapshot(), clock(), Some(1));
+    let opening = opening_message(one.snapshot(), clock(), Some(1));
     cost.of(vec![opening.clone()]);
     let reply = brief_reply(other.snapshot(), &opening, clock(), 1).expect("a brief opening");
     let (head, _) = Message::decode(&reply).expect("valid message");
@@ -114,14 +114,22 @@ fn exchange(one: &mut Replica, other: &mut Replica, mut lost: impl FnMut() -> bo
         let replica = if to_other { &mut *other } else { &mut *one };
         let answers = match message {
             Message::Offer { buckets, records } => {
-                let better = replica.offered(&from, &buckets, records_in(&records), now(200));
-                answers(&MessageHeader::of(replica.snapshot(), clock()), &better)
+                let better = replica.merge_offer(&from, &buckets, records_in(&records), now(200));
+                encode_record_batches(
+                    &MessageHeader::from_snapshot(replica.snapshot(), clock()),
+                    &better,
+                )
             }
             Message::Answer { records } => {
-                let better = replica.exchanged(Some(&from), records_in(&records), now(200));
-                answers(&MessageHeader::of(replica.snapshot(), clock()), &better)
+                let better = replica.merge_exchanged(Some(&from), records_in(&records), now(200));
+                encode_record_batches(
+                    &MessageHeader::from_snapshot(replica.snapshot(), clock()),
+                    &better,
+                )
             }
-            Message::Outline(outline) => respond_to_outline(replica.snapshot(), &outline, clock()),
+            Message::Outline(outline) => {
+                respond_to_host_digests(replica.snapshot(), &outline, clock())
+            }
             Message::Want(hosts) => respond_to_want(replica.snapshot(), hosts, clock()),
             message => panic!("{message:?}"),
         };
@@ -161,17 +169,17 @@ fn records_and_member_tables_are_compared_separately() {
         }
         let ours = other.snapshot();
         for (members, compared) in [(7, Same), (8, Differ)] {
-            let opening = opening(one.snapshot(), clock(), Some(7));
+            let opening = opening_message(one.snapshot(), clock(), Some(7));
             let reply = brief_reply(ours, &opening, clock(), members).expect("a brief opening");
             assert_eq!(verdict(&reply), (same, compared));
         }
         // Tables that are sent are not compared, and the reply to a table contains the responder's.
         for members in [None, Some(7)] {
-            let opening = opening(one.snapshot(), clock(), members);
+            let opening = opening_message(one.snapshot(), clock(), members);
             let response = reply(ours, &opening, clock());
             assert_eq!(verdict(&response), (same, NotCompared));
         }
-        let with_table = opening(one.snapshot(), clock(), None);
+        let with_table = opening_message(one.snapshot(), clock(), None);
         assert_eq!(brief_reply(ours, &with_table, clock(), 7), None);
     }
     let ours = one.snapshot();
@@ -187,7 +195,7 @@ fn records_and_member_tables_are_compared_separately() {
 
 #[test]
 fn differing_member_tables_are_sent_at_a_limited_rate() {
-    let mut core = Core::new(agent("one"), Arc::default(), 1);
+    let mut core = ClusterMachine::new(agent("one"), Arc::default(), 1);
     let mut receive = |from: &str, message: Message, at: u64| -> Vec<String> {
         let head = MessageHeader {
             from: from.to_owned(),
@@ -197,8 +205,8 @@ fn differing_member_tables_are_sent_at_a_limited_rate() {
             state: message.encode(&head),
             join: false,
         };
-        core.gossip(event, now(at));
-        let actions = core.actions().into_iter();
+        core.handle_gossip_event(event, now(at));
+        let actions = core.take_actions().into_iter();
         let peers = actions.filter_map(|action| match action {
             Action::ExchangeTables { with } => Some(with),
             _ => None,
@@ -217,7 +225,7 @@ fn differing_member_tables_are_sent_at_a_limited_rate() {
     assert_eq!(receive("h1", digest(Differ), 201), ["h1"]);
     // The exchange that follows does not compare the tables, which ends the sequence.
     let (one, other) = (agent("one"), agent("h1"));
-    let opening = opening(one.snapshot(), clock(), None);
+    let opening = opening_message(one.snapshot(), clock(), None);
     let full = reply(other.snapshot(), &opening, clock());
     let (_, full) = Message::decode(&full).expect("valid message");
     assert_eq!(receive("h1", full, 210), [""; 0]);
@@ -282,7 +290,7 @@ fn reconnecting_hosts_send_only_changed_hosts() {
 #[test]
 fn greeting_is_a_state_for_go_and_a_root_for_agents() {
     let (one, mut other) = pair_with(2);
-    let greeting = greeting(one.snapshot(), clock());
+    let greeting = hello_message(one.snapshot(), clock());
     let text = std::str::from_utf8(&greeting).expect("JSON");
     let read = |text| json::decode_state(text).map(|records| records.len());
     // The hello contains no records of other hosts.
@@ -295,7 +303,7 @@ fn greeting_is_a_state_for_go_and_a_root_for_agents() {
     let response = reply(other.snapshot(), &greeting, clock());
     assert_eq!(verdict(&response), (false, NotCompared));
     receive(&mut other, record("other", 1, 150, Alive));
-    let with_own = super::greeting(other.snapshot(), clock());
+    let with_own = hello_message(other.snapshot(), clock());
     assert_eq!(read(&with_own).ok(), Some(1));
     for almost in [
         plain,
@@ -335,8 +343,8 @@ fn many_changes_of_one_exchange_are_not_gossiped() {
     for (count, passed_on) in [(10, 10), (1000, 0)] {
         let mut one = agent("one");
         let records = (0..count).map(|id| record("h0", id, 150, Alive));
-        one.effects = Effects::default();
-        let better = one.exchanged(None, records.collect(), now(200));
+        one.effects = ReplicaEffects::default();
+        let better = one.merge_exchanged(None, records.collect(), now(200));
         let effects = &one.effects;
         assert_eq!(effects.broadcasts.len(), passed_on);
         assert_eq!(effects.changes.len(), count);
@@ -356,11 +364,11 @@ fn go_sidecar_receives_the_whole_state() {
 #[test]
 fn messages_of_other_programs_are_not_decoded() {
     for kind in 0..=16_u8 {
-        assert!(!Message::is(&[kind, b'R']), "a message of Serf");
+        assert!(!Message::has_magic(&[kind, b'R']), "a message of Serf");
     }
-    assert!(!Message::is(b"{\"Servers\":{}}"));
+    assert!(!Message::has_magic(b"{\"Servers\":{}}"));
     let same = Message::Same { members: Same };
-    assert!(Message::is(&same.encode(&head())));
+    assert!(Message::has_magic(&same.encode(&head())));
 }
 
 #[test]
@@ -482,7 +490,7 @@ proptest! {
             prop_assert_eq!(Message::decode(&again).ok(), Some((head, message)));
         }
         if let Some(update) = StatusUpdate::decode(&bytes) {
-            prop_assert!(StatusUpdate::is(&bytes));
+            prop_assert!(StatusUpdate::has_prefix(&bytes));
             prop_assert!(!update.hostname.is_empty() && !update.id.is_empty());
         }
     }
@@ -519,7 +527,7 @@ fn messages_of_detached_hosts_survive_encoding_and_reject_truncation() {
         from: "laptop".to_owned(),
         clock: Timestamp::EPOCH,
     };
-    let position = Position {
+    let position = FeedPosition {
         root: 1,
         version: 2,
         members: 3,

@@ -110,7 +110,7 @@ impl StreamError {
     /// Whether the host neither accepted nor refused the connection. `HostUnreachable` counts,
     /// because the local system or a router reports it when the host does not respond to ARP or
     /// neighbour discovery.
-    pub(in crate::driver) fn is_silence(&self) -> bool {
+    pub(in crate::driver) fn is_unresponsive(&self) -> bool {
         match self {
             Self::Connect(error) => matches!(
                 error.kind(),

@@ -8,23 +8,28 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::budget::{Reservation, with_reservation};
-use super::reading::Received;
-use super::{Exchange, ExchangeRole, StreamError, Streams, Turn};
+use super::reading::ReceivedMessage;
+use super::{ConnectionPermit, Exchange, ExchangeRole, StreamError, Streams};
 use crate::driver::core::CoreTask;
 use crate::node::Event;
 use crate::wire::error::EncryptionProblem;
 use crate::wire::message::{Ack, PushPull, StreamMessage};
-use crate::wire::{Protection, StreamSide, WireError};
+use crate::wire::{StreamEncryption, StreamSide, WireError};
 
 /// Limits for draining a stream after an error reply.
 const DRAIN_BYTES_MAX: u64 = 256 * 1024;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Streams {
-    pub(super) async fn serve(&self, mut stream: TcpStream, peer: SocketAddr, turn: Turn) {
+    pub(super) async fn serve(
+        &self,
+        mut stream: TcpStream,
+        peer: SocketAddr,
+        turn: ConnectionPermit,
+    ) {
         self.stats.update(|stats| stats.streams_in += 1);
         if let Err(error) = self.handle_request(&mut stream, peer, turn).await {
-            if self.is_about_keys(&error, peer).await {
+            if self.is_encrypted_query_from_member(&error, peer).await {
                 tracing::debug!(%peer, %error, "a member asks for gossip keys");
             } else {
                 self.record_error(peer, &error);
@@ -34,7 +39,7 @@ impl Streams {
 
     /// Whether the error only means that a member sent an encrypted query to this node, which has
     /// no keys. The two can still communicate in plain text.
-    async fn is_about_keys(&self, error: &StreamError, peer: SocketAddr) -> bool {
+    async fn is_encrypted_query_from_member(&self, error: &StreamError, peer: SocketAddr) -> bool {
         let problem = WireError::Encryption(EncryptionProblem::NotConfigured);
         if !matches!(error, StreamError::Wire(error) if *error == problem) {
             return false;
@@ -51,9 +56,9 @@ impl Streams {
         &self,
         stream: &mut TcpStream,
         peer: SocketAddr,
-        turn: Turn,
+        turn: ConnectionPermit,
     ) -> Result<(), StreamError> {
-        let Received {
+        let ReceivedMessage {
             message,
             reserved,
             protection,
@@ -69,7 +74,7 @@ impl Streams {
             Err(error) => return Err(error),
         };
         let refuses =
-            move |core: &mut CoreTask, now| core.node.refuses_stream(now, peer.ip().to_canonical());
+            move |core: &mut CoreTask, now| core.node.rejects_stream(now, peer.ip().to_canonical());
         if !matches!(message, StreamMessage::PushPull(_)) && self.core.call(refuses).await? {
             return Ok(());
         }
@@ -91,7 +96,7 @@ impl Streams {
                 Ok(())
             }
             StreamMessage::PushPull(remote) => {
-                let hold = self.delegate.hold(&remote.user_state);
+                let hold = self.delegate.long_poll(&remote.user_state);
                 let is_fetch = hold.is_some();
                 if let Some(hold) = hold {
                     // Release the permit before waiting: many detached nodes may share an address
@@ -130,7 +135,7 @@ impl Streams {
             return Ok(());
         };
         let reply = StreamMessage::Error(reason.to_owned());
-        let reply = self.encoder(&Protection::None)(&reply, StreamSide::Accepting)?;
+        let reply = self.encoder(&StreamEncryption::None)(&reply, StreamSide::Accepting)?;
         self.write(stream, &reply).await?;
         stream.shutdown().await?;
         // Unread input would turn the close into a TCP reset, and the peer might lose the reply.
@@ -147,13 +152,13 @@ impl Streams {
         stream: &mut TcpStream,
         remote: PushPull,
         reserved: Reservation,
-        protection: Protection,
+        protection: StreamEncryption,
         is_fetch: bool,
     ) -> Result<(), StreamError> {
         // A detached node still responds to joins, because its table leads the joining node to the
         // cluster.
         let needs_member =
-            !remote.join && !self.delegate.is_answered_when_detached(&remote.user_state);
+            !remote.join && !self.delegate.responds_when_detached(&remote.user_state);
         if needs_member && self.core.call(|core, _| core.node.is_detached()).await? {
             return Ok(());
         }

@@ -21,7 +21,7 @@ pub(super) const INBOUND_MAX: usize = 256;
 const INBOUND_PER_ADDRESS_MAX: usize = 16;
 /// Maximum number of connections on a shared port that may wait `FIRST_BYTE_TIMEOUT` for their
 /// first byte. A connection that sends nothing in time is treated as gossip.
-const SILENT_MAX: usize = 512;
+const AWAITING_FIRST_BYTE_MAX: usize = 512;
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// First byte of a TLS connection. No gossip stream starts with it, since those start with a
 /// message type or the label marker.
@@ -29,12 +29,12 @@ const TLS_HANDSHAKE: u8 = 0x16;
 /// First byte of an [`AppConnection`]. No gossip stream begins with it either.
 pub const APP_CONNECTION_MARK: u8 = b'S';
 /// Initial backoff after a failed accept. Doubles each time, up to one second.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(5);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(5);
 
 /// Channels that hand non-gossip connections to the application. A connection is closed if its
 /// channel is full.
 #[derive(Debug, Clone)]
-pub struct Entrances {
+pub struct AppChannels {
     /// Receives the connections that begin with a TLS handshake, unread.
     pub tls_tx: mpsc::Sender<TcpStream>,
     /// Receives the connections that begin with [`APP_CONNECTION_MARK`], unread.
@@ -48,13 +48,13 @@ pub struct AppConnection {
     pub stream: TcpStream,
     /// Counts the connection against the inbound limits. The application drops it once it trusts
     /// the peer.
-    pub turn: Turn,
+    pub turn: ConnectionPermit,
 }
 
 /// A permit for one incoming connection under the total and per-address limits. Released when
 /// dropped.
 #[derive(Debug)]
-pub struct Turn {
+pub struct ConnectionPermit {
     _total: OwnedSemaphorePermit,
     _address: ConnectionSlot,
 }
@@ -82,13 +82,13 @@ impl Drop for ConnectionSlot {
 pub(in crate::driver) async fn accept(
     streams: Arc<Streams>,
     listener: TcpListener,
-    entrances: Option<Entrances>,
+    entrances: Option<AppChannels>,
     tasks: TaskTracker,
     cancel: CancellationToken,
 ) {
-    let mut pause = ACCEPT_PAUSE;
+    let mut pause = ACCEPT_BACKOFF;
     let mut is_logged = false;
-    let silent = Arc::new(Semaphore::new(SILENT_MAX));
+    let silent = Arc::new(Semaphore::new(AWAITING_FIRST_BYTE_MAX));
     loop {
         let accepted = tokio::select! {
             () = cancel.cancelled() => return,
@@ -96,10 +96,10 @@ pub(in crate::driver) async fn accept(
         };
         match accepted {
             Ok((stream, peer)) => {
-                pause = ACCEPT_PAUSE;
+                pause = ACCEPT_BACKOFF;
                 is_logged = false;
                 let peer = sockets::canonical(peer);
-                if !streams.config.lets_in(peer.ip()) {
+                if !streams.config.allows_ip(peer.ip()) {
                     streams.stats.update(|stats| stats.streams_not_allowed += 1);
                     continue;
                 }
@@ -112,12 +112,12 @@ pub(in crate::driver) async fn accept(
                 let (streams, turn) = (streams.clone(), silent.clone().try_acquire_owned().ok());
                 tasks.spawn(cancel.clone().run_until_cancelled_owned(async move {
                     match first_byte(&stream, turn).await {
-                        TLS_HANDSHAKE => streams.pass_on(&entrances.tls_tx, Some(stream)),
+                        TLS_HANDSHAKE => streams.hand_to_app(&entrances.tls_tx, Some(stream)),
                         APP_CONNECTION_MARK => {
                             let connection = streams
                                 .admit(peer)
                                 .map(|turn| AppConnection { stream, turn });
-                            streams.pass_on(&entrances.connections_tx, connection);
+                            streams.hand_to_app(&entrances.connections_tx, connection);
                         }
                         _ => {
                             if let Some(serve) = streams.serve_admitted(stream, peer) {
@@ -141,7 +141,7 @@ pub(in crate::driver) async fn accept(
 /// Peeks at a connection's first byte; returns 0 if none arrives in time. Without the permit
 /// `turn`, it waits only briefly.
 async fn first_byte(stream: &TcpStream, turn: Option<OwnedSemaphorePermit>) -> u8 {
-    let patience = turn.as_ref().map_or(ACCEPT_PAUSE, |_| FIRST_BYTE_TIMEOUT);
+    let patience = turn.as_ref().map_or(ACCEPT_BACKOFF, |_| FIRST_BYTE_TIMEOUT);
     let mut first = [0];
     // An error appears again in the next read.
     let _ = tokio::time::timeout(patience, stream.peek(&mut first)).await;
@@ -151,7 +151,7 @@ async fn first_byte(stream: &TcpStream, turn: Option<OwnedSemaphorePermit>) -> u
 impl Streams {
     /// Hands a connection to the application. Counts it as refused if it is `None` or the channel
     /// is full.
-    fn pass_on<T>(&self, receiver_tx: &mpsc::Sender<T>, connection: Option<T>) {
+    fn hand_to_app<T>(&self, receiver_tx: &mpsc::Sender<T>, connection: Option<T>) {
         let is_taken =
             connection.is_some_and(|connection| receiver_tx.try_send(connection).is_ok());
         if !is_taken {
@@ -180,7 +180,7 @@ impl Streams {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn admit(self: &Arc<Self>, peer: SocketAddr) -> Option<Turn> {
+    fn admit(self: &Arc<Self>, peer: SocketAddr) -> Option<ConnectionPermit> {
         let permit = self.inbound.clone().try_acquire_owned().ok()?;
         let address = peer.ip().to_canonical();
         let mut connections_by_ip = self.connections_by_ip();
@@ -191,7 +191,7 @@ impl Streams {
         *open += 1;
         drop(connections_by_ip);
         let streams = self.clone();
-        Some(Turn {
+        Some(ConnectionPermit {
             _total: permit,
             _address: ConnectionSlot { streams, address },
         })

@@ -13,7 +13,7 @@ use crate::driver::sockets;
 use crate::driver::stats::micros;
 use crate::node::{StreamRequest, TcpOutcome};
 use crate::wire::message::{Ping, PushPull, StreamMessage};
-use crate::wire::{Envelope, Protection, StreamSide};
+use crate::wire::{Envelope, StreamEncryption, StreamSide};
 
 /// Connect timeout for a fetch, after which it is better to try another member. Linux retransmits a
 /// lost SYN after 1 s.
@@ -123,7 +123,7 @@ impl Streams {
         let mut envelope = self.security.envelope();
         if is_secret {
             let keyring = envelope.keyring.clone().ok_or(StreamError::NoKeys)?;
-            envelope = envelope.only(keyring.primary().clone());
+            envelope = envelope.with_only_key(keyring.primary().clone());
         }
         let _permit = self.outbound.try_acquire().map_err(|_| StreamError::Busy)?;
         let stream = self.dial(to).await?;
@@ -168,7 +168,7 @@ impl Streams {
             user_state: question,
             ..PushPull::default()
         });
-        let question = self.encoder_in(envelope.clone())(&question, StreamSide::Dialling)?;
+        let question = self.encoder_with(envelope.clone())(&question, StreamSide::Dialling)?;
         self.write(&mut stream, &question).await?;
         self.read_push_pull(&mut stream, envelope).await
     }
@@ -179,7 +179,7 @@ impl Streams {
         envelope: Envelope,
     ) -> Result<(PushPull, Reservation), StreamError> {
         let reply = self
-            .read_in(stream, StreamSide::Accepting, envelope)
+            .read_with_envelope(stream, StreamSide::Accepting, envelope)
             .await?;
         match reply.message {
             StreamMessage::PushPull(remote) => Ok((remote, reply.reserved)),
@@ -197,11 +197,11 @@ impl Streams {
             self.core.send(handle)
         };
         let dialled = self.dial(to).await;
-        if !matches!(&dialled, Err(error) if error.is_silence()) {
+        if !matches!(&dialled, Err(error) if error.is_unresponsive()) {
             report(TcpOutcome::Reached).await?;
         }
         let mut stream = dialled?;
-        let encode = self.encoder(&Protection::None);
+        let encode = self.encoder(&StreamEncryption::None);
         let ping = encode(&StreamMessage::Ping(ping), StreamSide::Dialling)?;
         self.write(&mut stream, &ping).await?;
         let reply = self.read(&mut stream, StreamSide::Accepting).await?;
@@ -214,7 +214,7 @@ impl Streams {
     async fn send_user(&self, to: SocketAddr, payload: Bytes) -> Result<(), StreamError> {
         let _permit = self.outbound.try_acquire().map_err(|_| StreamError::Busy)?;
         let mut stream = self.dial(to).await?;
-        let encode = self.encoder(&Protection::None);
+        let encode = self.encoder(&StreamEncryption::None);
         let message = encode(&StreamMessage::User(payload), StreamSide::Dialling)?;
         self.write(&mut stream, &message).await
     }

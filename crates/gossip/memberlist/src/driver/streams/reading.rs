@@ -12,7 +12,8 @@ use super::budget::{DECODING_KIB, Reservation};
 use super::{StreamError, Streams};
 use crate::wire::message::{PushNode, StreamMessage};
 use crate::wire::{
-    DECOMPRESSED_STREAM_BYTES_MAX, Envelope, Protection, StreamDecoder, StreamProgress, StreamSide,
+    DECOMPRESSED_STREAM_BYTES_MAX, Envelope, StreamDecoder, StreamEncryption, StreamProgress,
+    StreamSide,
 };
 
 /// Maximum number of messages decoded concurrently.
@@ -60,11 +61,11 @@ impl DecodeLimiter {
 }
 
 /// A received message.
-pub(super) struct Received {
+pub(super) struct ReceivedMessage {
     pub(super) message: StreamMessage,
     /// The message's share of the memory budget.
     pub(super) reserved: Reservation,
-    pub(super) protection: Protection,
+    pub(super) protection: StreamEncryption,
 }
 
 /// A partially received message.
@@ -107,17 +108,18 @@ impl Streams {
         &self,
         stream: &mut TcpStream,
         side: StreamSide,
-    ) -> Result<Received, StreamError> {
-        self.read_in(stream, side, self.security.envelope()).await
+    ) -> Result<ReceivedMessage, StreamError> {
+        self.read_with_envelope(stream, side, self.security.envelope())
+            .await
     }
 
     /// Like [`Self::read`], but uses the given `envelope` instead of the current one.
-    pub(super) async fn read_in(
+    pub(super) async fn read_with_envelope(
         &self,
         stream: &mut TcpStream,
         side: StreamSide,
         envelope: Envelope,
-    ) -> Result<Received, StreamError> {
+    ) -> Result<ReceivedMessage, StreamError> {
         self.with_timeout("reading", async {
             let filter = self.config.cluster_filter();
             let mut reader = MessageReader {
@@ -138,9 +140,9 @@ impl Streams {
                     (reader, message, bytes) = self.feed(reader, bytes).await?;
                     if let Some(message) = message {
                         self.count_skipped(&reader.decoder);
-                        return Ok(Received {
+                        return Ok(ReceivedMessage {
                             message,
-                            protection: reader.decoder.protection(),
+                            protection: reader.decoder.encryption(),
                             reserved: reader.reserved,
                         });
                     }

@@ -10,8 +10,8 @@ fn claim(incarnation: u32) -> Alive {
 }
 
 /// A node that knows `n2` at incarnation 5.
-fn knowing_n2() -> Bench {
-    let mut bench = Bench::quiet();
+fn knowing_n2() -> TestNode {
+    let mut bench = TestNode::quiet();
     bench.announce(alive(2, 5));
     bench.events();
     bench
@@ -30,7 +30,7 @@ fn conflict(name: &str, existing: u8) -> Event {
 }
 
 /// Returns the messages of the first datagram to `n3`.
-fn sent_to_n3(bench: &mut Bench) -> Vec<Message> {
+fn sent_to_n3(bench: &mut TestNode) -> Vec<Message> {
     let mut sent = bench.transmits().into_iter();
     sent.find(|(to, _)| *to == address(3))
         .expect("a datagram")
@@ -56,10 +56,10 @@ fn node_moves_when_its_old_address_is_silent() {
         let to: Vec<SocketAddr> = pings.iter().map(|(to, _)| *to).collect();
         assert_eq!(to, [address(2), address(ELSEWHERE)]);
         assert!(pings.iter().all(|(_, ping)| ping.node == "n2"));
-        bench.pass_answered(900 * MS, is_elsewhere);
+        bench.advance_with_acks(900 * MS, is_elsewhere);
         assert_eq!(bench.state("n2"), Some((state, 5)));
         bench.transmits();
-        bench.pass(200 * MS);
+        bench.advance(200 * MS);
         assert_eq!(bench.state("n2"), Some((NodeState::Alive, incarnation)));
         let events = bench.events();
         assert_eq!(events.len(), 1, "{events:?}");
@@ -82,15 +82,15 @@ fn conflict_is_reported_when_both_addresses_answer() {
     // The owner receives the claim at once.
     let forwarded = (address(2), vec![Message::Alive(claim(9))]);
     assert_eq!(bench.transmits()[0], forwarded);
-    bench.pass_answered(900 * MS, |_| true);
+    bench.advance_with_acks(900 * MS, |_| true);
     assert_eq!(bench.events(), []);
     bench.transmits();
-    bench.pass(200 * MS);
+    bench.advance(200 * MS);
     assert_eq!(bench.state("n2"), Some((NodeState::Alive, 5)));
     assert_eq!(bench.events(), [conflict("n2", 2)]);
     // No second report for a while, and no pings either.
     bench.announce(claim(10));
-    bench.pass(2000 * MS);
+    bench.advance(2000 * MS);
     assert_eq!(bench.events(), []);
     assert_eq!(bench.transmits(), []);
 }
@@ -100,7 +100,7 @@ fn claim_from_unreachable_address_is_ignored() {
     // For example a forged announcement while the node is cut off.
     let mut bench = knowing_n2();
     bench.announce(claim(9));
-    bench.pass(1100 * MS);
+    bench.advance(1100 * MS);
     assert_eq!(bench.state("n2"), Some((NodeState::Alive, 5)));
     assert_eq!(bench.events(), []);
 }
@@ -120,7 +120,7 @@ fn announced_move_is_accepted() {
         "no gap: {events:?}"
     );
     // The conflict check that is already running has no effect.
-    bench.pass(2000 * MS);
+    bench.advance(2000 * MS);
     assert_eq!(bench.events(), []);
 }
 
@@ -128,7 +128,7 @@ fn announced_move_is_accepted() {
 fn former_own_address_is_replaced() {
     // The host has crashed and restarted at another address; or the old address still belongs to this host.
     for is_own_address in [false, true] {
-        let mut bench = Bench::quiet();
+        let mut bench = TestNode::quiet();
         bench.announce(alive(3, 1));
         bench.transmits();
         bench.events();
@@ -138,7 +138,7 @@ fn former_own_address_is_replaced() {
         if is_own_address {
             bench.receive(&Message::Ping(pings[0].1.clone()));
         } else {
-            bench.pass(1100 * MS);
+            bench.advance(1100 * MS);
         }
         let events = bench.events();
         assert!(
@@ -154,13 +154,13 @@ fn former_own_address_is_replaced() {
 #[test]
 fn both_nodes_of_one_name_report_the_conflict() {
     // The second node learns of the conflict from any table, which lists the first.
-    let mut second = Bench::quiet();
+    let mut second = TestNode::quiet();
     second.merge(vec![table_entry(us_at(ELSEWHERE, 9), NodeState::Alive)]);
     // The first node learns of it when peers forward the second node's alive message.
-    let mut first = Bench::quiet();
+    let mut first = TestNode::quiet();
     first.announce(us_at(ELSEWHERE, 9));
     for mut bench in [first, second] {
-        bench.pass_answered(1100 * MS, is_elsewhere);
+        bench.advance_with_acks(1100 * MS, is_elsewhere);
         assert_eq!(bench.events(), [Event::Contested, conflict("us", 1)]);
         assert_eq!(bench.state("us"), Some((NodeState::Alive, 1)));
     }
@@ -168,7 +168,7 @@ fn both_nodes_of_one_name_report_the_conflict() {
 
 #[test]
 fn address_change_is_announced_to_every_member() {
-    let mut bench = Bench::quiet();
+    let mut bench = TestNode::quiet();
     bench.fill(40);
     bench.events();
     bench.node.set_advertise(bench.now, address(200).ip());

@@ -3,12 +3,12 @@
 use super::*;
 
 /// `us` with members `n2` to `n{count}`, all at incarnation 5. No probe creates a suspicion.
-fn among(count: u8) -> Bench {
-    among_with(count, SECOND)
+fn node_with_members(count: u8) -> TestNode {
+    node_with_probe_interval(count, SECOND)
 }
 
-fn among_with(count: u8, probe_interval: Duration) -> Bench {
-    let mut bench = Bench::with(|config| {
+fn node_with_probe_interval(count: u8, probe_interval: Duration) -> TestNode {
+    let mut bench = TestNode::with(|config| {
         config.probe_interval = probe_interval;
         config.push_pull_interval = Duration::ZERO;
         config.rejoin_interval = Duration::ZERO;
@@ -22,7 +22,7 @@ fn among_with(count: u8, probe_interval: Duration) -> Bench {
 
 /// Returns the receiver and incarnation of each suspect message that `us` sends alone in a
 /// datagram.
-fn direct_accusations(bench: &mut Bench) -> Vec<(SocketAddr, u32)> {
+fn direct_accusations(bench: &mut TestNode) -> Vec<(SocketAddr, u32)> {
     let mut accusations = Vec::new();
     for (to, parts) in bench.transmits() {
         if let [Message::Suspect(suspect)] = &parts[..]
@@ -38,8 +38,8 @@ fn direct_accusations(bench: &mut Bench) -> Vec<(SocketAddr, u32)> {
 fn accused_member_is_suspected_only_if_silent() {
     for (state, incarnation) in [(NodeState::Dead, 5), (NodeState::Suspect, 7)] {
         for answers in [true, false] {
-            let mut bench = among(4);
-            bench.pass_answered(SECOND * 10, |_| true);
+            let mut bench = node_with_members(4);
+            bench.advance_with_acks(SECOND * 10, |_| true);
             bench.merge(vec![push_node(2, incarnation, state)]);
             // Other tables repeat the row.
             bench.merge(vec![push_node(2, incarnation, state)]);
@@ -49,7 +49,7 @@ fn accused_member_is_suspected_only_if_silent() {
             if answers {
                 bench.announce(alive(2, incarnation + 1));
             }
-            bench.pass_answered(SECOND, |_| true);
+            bench.advance_with_acks(SECOND, |_| true);
             let expected = if answers {
                 (NodeState::Alive, incarnation + 1)
             } else {
@@ -62,7 +62,7 @@ fn accused_member_is_suspected_only_if_silent() {
 
 #[test]
 fn direct_accusations_per_table_are_limited() {
-    let mut bench = among(200);
+    let mut bench = node_with_members(200);
     let before = bench.node.counters().suspicions;
     let rows = |state| (2..=200).map(|id| push_node(id, 5, state)).collect();
     bench.merge(rows(NodeState::Dead));
@@ -84,9 +84,9 @@ fn direct_accusations_per_table_are_limited() {
 }
 
 /// `us` with `n21` alive, and `n2` to `n20` dead for the time `since`.
-fn with_dead_members(since: Duration) -> Bench {
+fn with_dead_members(since: Duration) -> TestNode {
     // Probing is off, so that no dead member is reaped meanwhile. In large clusters reaping takes hours.
-    let mut bench = among_with(21, Duration::ZERO);
+    let mut bench = node_with_probe_interval(21, Duration::ZERO);
     for id in 2..=20 {
         bench.receive(&dead(&format!("n{id}"), 5, "n21"));
     }
@@ -96,7 +96,7 @@ fn with_dead_members(since: Duration) -> Bench {
 
 #[test]
 fn long_dead_members_are_revived_after_three_returns() {
-    let state = |bench: &Bench, id: u8| bench.state(&format!("n{id}")).map(|(state, _)| state);
+    let state = |bench: &TestNode, id: u8| bench.state(&format!("n{id}")).map(|(state, _)| state);
     let table = || {
         (2..=20)
             .map(|id| push_node(id, 5, NodeState::Alive))
@@ -154,7 +154,7 @@ fn long_dead_members_are_revived_after_three_returns() {
 
 #[test]
 fn accuser_receives_the_refutation_first() {
-    let mut bench = among(4);
+    let mut bench = node_with_members(4);
     bench.transmits();
     for (message, accuser, incarnation) in
         [(suspect("us", 3, "n2"), 2, 4), (dead("us", 9, "n3"), 3, 10)]
@@ -168,29 +168,29 @@ fn accuser_receives_the_refutation_first() {
 
 #[test]
 fn reached_member_has_one_interval_to_refute_its_death() {
-    let accusation = Accusation {
+    let accusation = FailureReport {
         incarnation: 5,
         node: "n2".to_owned(),
         from: "n3".to_owned(),
     };
     let death = Message::Dead(accusation.clone());
-    let [mut refuting, mut silent, mut suspected] = [4; 3].map(among);
+    let [mut refuting, mut silent, mut suspected] = [4; 3].map(node_with_members);
     for bench in [&mut refuting, &mut silent] {
-        bench.pass_answered(SECOND * 10, |_| true);
+        bench.advance_with_acks(SECOND * 10, |_| true);
         bench.receive(&death);
         bench.receive(&death);
         assert_eq!(direct_accusations(bench), [(address(2), 5)]);
         assert_eq!(bench.state("n2"), Some((NodeState::Alive, 5)));
     }
     refuting.announce(alive(2, 6));
-    refuting.pass_answered(SECOND, |_| true);
+    refuting.advance_with_acks(SECOND, |_| true);
     assert_eq!(refuting.state("n2"), Some((NodeState::Alive, 6)));
-    silent.pass_answered(SECOND, |_| true);
+    silent.advance_with_acks(SECOND, |_| true);
     assert_eq!(silent.state("n2"), Some((NodeState::Dead, 5)));
 
-    suspected.pass_answered(SECOND * 10, |_| true);
+    suspected.advance_with_acks(SECOND * 10, |_| true);
     suspected.receive(&Message::Suspect(accusation));
-    suspected.pass_answered(SECOND, |_| true);
+    suspected.advance_with_acks(SECOND, |_| true);
     suspected.receive(&death);
     assert_eq!(suspected.state("n2"), Some((NodeState::Dead, 5)));
 }

@@ -3,8 +3,8 @@
 use super::*;
 
 /// Returns a node that sends broadcasts only in gossip rounds, without compression.
-fn gossiping(members: u8, change: impl FnOnce(&mut Config)) -> Bench {
-    Bench::gossiping(members, |config| {
+fn gossiping(members: u8, change: impl FnOnce(&mut Config)) -> TestNode {
+    TestNode::gossiping(members, |config| {
         config.eager_bytes_per_interval = 0;
         config.compression = false;
         change(config);
@@ -41,7 +41,7 @@ fn packets_exceed_the_budget_by_at_most_seven_bytes() {
             bench.broadcast(vec![b'x'; length]);
             if length % 64 == 0 {
                 bench.receive(&ping(7, "us"));
-                bench.pass(MS * 250);
+                bench.advance(MS * 250);
                 let sent = bench.datagrams();
                 longest = sent
                     .iter()
@@ -64,7 +64,7 @@ fn checksums_go_only_to_peers_that_verify_them() {
     bench.announce(old);
     bench.sent_within(MS * 5000);
     bench.broadcast("news");
-    bench.pass(MS * 200);
+    bench.advance(MS * 200);
     let sent = bench.datagrams();
     let mut heads: Vec<_> = sent.iter().map(|sent| (sent.to, sent.bytes[0])).collect();
     heads.sort();
@@ -81,7 +81,7 @@ fn round_sends_each_message_once_to_all_targets() {
         bench.broadcast(format!("{number:0>300}"));
     }
     bench.announce(alive(10, 1));
-    bench.pass(MS * 200);
+    bench.advance(MS * 200);
     let sent = bench.datagrams();
     let targets: BTreeSet<_> = sent.iter().map(|transmit| transmit.to).collect();
     assert_eq!((sent.len(), targets.len()), (4 * 3, 3));
@@ -105,7 +105,7 @@ fn round_sends_each_message_once_to_all_targets() {
 fn probes_carry_broadcasts_except_to_suspects() {
     let news = user(b"news");
     let with_news = |members, probe_interval| {
-        let mut bench = Bench::only(|config| config.probe_interval = probe_interval);
+        let mut bench = TestNode::only(|config| config.probe_interval = probe_interval);
         bench.fill(members);
         bench.broadcast("news");
         bench

@@ -2,8 +2,8 @@
 
 use super::*;
 
-fn detached() -> Bench {
-    let mut bench = Bench::with(|_| {});
+fn detached() -> TestNode {
+    let mut bench = TestNode::with(|_| {});
     bench.fill(3);
     bench.events();
     bench.node.detach(bench.now);
@@ -13,7 +13,7 @@ fn detached() -> Bench {
 #[test]
 fn detached_node_leaves_and_is_silent_until_it_attaches() {
     let mut bench = detached();
-    let leave = Message::Dead(Accusation::leave("us", 2));
+    let leave = Message::Dead(FailureReport::leave("us", 2));
     assert_eq!(receivers(&bench.transmits(), &leave).len(), 2);
     assert_eq!(bench.node.table_for_copy().nodes[0].state, NodeState::Left);
     bench.broadcast("record");
@@ -30,7 +30,7 @@ fn detached_node_leaves_and_is_silent_until_it_attaches() {
 
 #[test]
 fn copy_of_a_table_has_its_members_and_its_digest() {
-    let mut member = Bench::only(|config| config.name = "other".to_owned());
+    let mut member = TestNode::only(|config| config.name = "other".to_owned());
     member.fill(2);
     member.announce(alive(4, 7));
     let mut rows = member.node.push_pull(false).nodes;
@@ -52,7 +52,7 @@ fn copy_of_a_table_has_its_members_and_its_digest() {
 
 #[test]
 fn attached_node_takes_new_members_from_a_table_and_no_deaths() {
-    let mut bench = Bench::with(|_| {});
+    let mut bench = TestNode::with(|_| {});
     bench.fill(3);
     bench.events();
     let rows = vec![
@@ -77,7 +77,7 @@ fn detached_node_remembers_the_nodes_that_leave_or_call() {
     ];
     bench.node.copy_table(bench.now, rows);
     bench.merge(vec![push_node(5, 1, NodeState::Alive)]);
-    let lost = bench.node.lost(bench.now);
+    let lost = bench.node.lost_members(bench.now);
     let lost = Vec::from_iter(lost.iter().map(|lost| (&*lost.name, lost.has_left)));
     assert_eq!(lost, [("n3", true), ("n4", true), ("n5", true)]);
 }

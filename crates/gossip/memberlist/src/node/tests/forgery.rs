@@ -21,7 +21,7 @@ fn phantom(number: u16) -> Alive {
 
 #[test]
 fn forged_tables_cannot_remove_a_live_node() {
-    let mut bench = Bench::quiet();
+    let mut bench = TestNode::quiet();
     bench.fill(3);
     bench.events();
     for state in [NodeState::Suspect, NodeState::Dead, NodeState::Left] {
@@ -47,7 +47,7 @@ fn forged_tables_cannot_remove_a_live_node() {
 
 #[test]
 fn accusations_by_table_cause_one_announcement() {
-    let mut bench = Bench::gossiping(4, |config| config.eager_bytes_per_interval = 0);
+    let mut bench = TestNode::gossiping(4, |config| config.eager_bytes_per_interval = 0);
     for incarnation in 1..=1000 {
         bench.merge(vec![table_entry(us_at(1, incarnation), NodeState::Dead)]);
     }
@@ -61,7 +61,7 @@ fn accusations_by_table_cause_one_announcement() {
 
 #[test]
 fn forged_members_are_reaped_at_the_usual_rate() {
-    let mut bench = Bench::only(|config| {
+    let mut bench = TestNode::only(|config| {
         config.probe_interval = 100 * MS;
         config.probe_timeout = 50 * MS;
         config.gossip_interval = 1000 * MS;
@@ -75,7 +75,7 @@ fn forged_members_are_reaped_at_the_usual_rate() {
     while bench.node.push_pull(false).nodes.len() > 1 {
         seconds += 1;
         assert!(seconds < 7200, "{} left", bench.node.members().len());
-        bench.pass(1000 * MS);
+        bench.advance(1000 * MS);
         let sent = bench.datagrams().len();
         most = most.max(sent);
         // Ten rounds with a ping, three requests and four reminders to suspects; a gossip round of
@@ -95,7 +95,7 @@ fn forged_members_are_reaped_at_the_usual_rate() {
 /// a limited number.
 #[test]
 fn at_most_256_reaped_members_are_contacted() {
-    let mut bench = Bench::only(|config| {
+    let mut bench = TestNode::only(|config| {
         config.probe_interval = 10 * MS;
         config.gossip_to_the_dead = 10 * MS;
         config.rejoin_interval = 1000 * MS;
@@ -104,12 +104,12 @@ fn at_most_256_reaped_members_are_contacted() {
         bench.announce(member.clone());
         bench.receive(&dead(&member.node, 1, "n3"));
     }
-    bench.pass(500 * MS);
+    bench.advance(500 * MS);
     assert_eq!(bench.node.push_pull(false).nodes.len(), 1, "reaped");
     bench.requests();
     let mut tried = BTreeSet::new();
     for _ in 0..1500 {
-        bench.pass(1000 * MS);
+        bench.advance(1000 * MS);
         let requests = bench.requests();
         assert!(requests.len() <= 6, "{requests:?}");
         tried.extend(requests.into_iter().map(|request| match request {
@@ -123,38 +123,38 @@ fn at_most_256_reaped_members_are_contacted() {
 
 #[test]
 fn conflicts_keep_the_owner_and_are_rate_limited() {
-    let mut bench = Bench::quiet();
+    let mut bench = TestNode::quiet();
     // In one table, and against the known entries.
     bench.merge(vec![at("n2", 2, 1), at("n2", 3, 9), at("us", 4, 9)]);
     for incarnation in 1..=1000 {
         bench.merge(vec![at("n2", 5, incarnation)]);
     }
     assert_eq!(bench.node.counters().conflicts, 1002);
-    let conflicts = |bench: &mut Bench| {
+    let conflicts = |bench: &mut TestNode| {
         let names = bench.events().into_iter().filter_map(|event| match event {
             Event::Conflict { name, .. } => Some(name),
             _ => None,
         });
         names.collect::<Vec<_>>()
     };
-    bench.pass_answered(2 * SECOND, |_| true);
+    bench.advance_with_acks(2 * SECOND, |_| true);
     assert_eq!(conflicts(&mut bench), ["n2", "us"]);
     let first = bench.node.member("n2").unwrap();
     assert_eq!((first.addr, first.incarnation), (address(2), 1));
     let us = bench.node.member("us").unwrap();
     assert_eq!(us.addr, address(1));
     bench.merge(vec![at("n2", 5, 1)]);
-    bench.pass_answered(5 * SECOND, |_| true);
+    bench.advance_with_acks(5 * SECOND, |_| true);
     assert_eq!(conflicts(&mut bench), Vec::<String>::new());
-    bench.pass_answered(5 * SECOND, |_| true);
+    bench.advance_with_acks(5 * SECOND, |_| true);
     bench.merge(vec![at("n2", 5, 1), at("n2", 6, 1)]);
-    bench.pass_answered(2 * SECOND, |_| true);
+    bench.advance_with_acks(2 * SECOND, |_| true);
     assert_eq!(conflicts(&mut bench), ["n2"]);
 }
 
 #[test]
 fn at_most_sixteen_claims_are_examined_at_once() {
-    let mut bench = Bench::quiet();
+    let mut bench = TestNode::quiet();
     let names: Vec<String> = (0..100).map(|number| format!("m{number}")).collect();
     bench.merge(names.iter().map(|name| at(name, 2, 1)).collect());
     bench.transmits();
@@ -169,7 +169,7 @@ fn at_most_sixteen_claims_are_examined_at_once() {
 fn queued_announcements_are_bounded() {
     const MEMBERS_MAX: usize = 500;
     const MESSAGES: u32 = 100_000;
-    let mut bench = Bench::only(|config| {
+    let mut bench = TestNode::only(|config| {
         config.members_max = MEMBERS_MAX;
         config.gossip_interval = 200 * MS;
     });
@@ -188,7 +188,7 @@ fn queued_announcements_are_bounded() {
         bench.events();
         assert!(bench.node.membership_queue_len() <= MEMBERS_MAX);
         if number % 4000 == 0 {
-            bench.pass(200 * MS);
+            bench.advance(200 * MS);
         }
     }
     let refused = u64::from(MESSAGES / 4) - (MEMBERS_MAX as u64 - 1);
@@ -199,7 +199,7 @@ fn queued_announcements_are_bounded() {
 fn each_protocol_violation_has_its_own_counter() {
     type Counter = fn(&mut Counters) -> &mut u64;
     let check = |datagram: Vec<u8>, counter: Counter, replies: &[u8]| {
-        let mut bench = Bench::only(|config| config.members_max = 2);
+        let mut bench = TestNode::only(|config| config.members_max = 2);
         bench.fill(2);
         bench.events();
         let (mut expected, members) = (*bench.node.counters(), bench.node.members());

@@ -70,7 +70,7 @@ fn check_address(name: &str, addr: RawIp) {
     assert_eq!(addr, member(id, 1).addr, "{name}");
 }
 
-fn check_output(bench: &mut Bench) {
+fn check_output(bench: &mut TestNode) {
     for transmit in bench.datagrams() {
         assert!(transmit.bytes.len() <= 1400 + 7, "N11");
         check_datagram(&transmit.bytes, "default").unwrap();
@@ -98,14 +98,14 @@ proptest! {
         seed: u64,
         inputs in proptest::collection::vec(any_input(), 1..120),
     ) {
-        let mut bench = Bench::with(|config| (config.seed, config.compression) = (seed, false));
+        let mut bench = TestNode::with(|config| (config.seed, config.compression) = (seed, false));
         for input in inputs {
             match input {
                 Input::Receive(message) => bench.receive(&message),
                 Input::Merge(node) => bench.merge(vec![node]),
                 Input::Broadcast(length) => bench.broadcast(vec![b'x'; length]),
                 Input::SendError(id) => bench.node.handle_send_error(bench.now, address(id)),
-                Input::Pass(ms) => bench.pass(MS * ms),
+                Input::Pass(ms) => bench.advance(MS * ms),
                 Input::Leave => bench.node.leave(bench.now),
             }
             check_output(&mut bench);

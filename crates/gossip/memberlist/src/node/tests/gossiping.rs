@@ -6,8 +6,8 @@ use super::*;
 use crate::wire::{Key, Keyring};
 
 /// A node with gossip only, at the default pace, that has not announced itself yet.
-fn gossiping() -> Bench {
-    Bench::gossiping(1, |_| {})
+fn gossiping() -> TestNode {
+    TestNode::gossiping(1, |_| {})
 }
 
 #[test]
@@ -21,7 +21,7 @@ fn state_exchanges_are_less_frequent_in_larger_clusters() {
 
 #[test]
 fn broadcast_is_sent_at_once_and_repeated_in_rounds() {
-    let mut bench = Bench::gossiping(9, |_| {});
+    let mut bench = TestNode::gossiping(9, |_| {});
     bench.broadcast("news");
     let (sent, news) = (bench.transmits(), user(b"news"));
     // Sent to twice the usual three members while traffic is low.
@@ -65,7 +65,7 @@ fn newer_broadcast_of_a_key_replaces_the_older() {
 
 #[test]
 fn eager_datagrams_stop_at_the_budget_of_the_interval() {
-    let mut bench = Bench::gossiping(9, |config| config.eager_bytes_per_interval = 10_000);
+    let mut bench = TestNode::gossiping(9, |config| config.eager_bytes_per_interval = 10_000);
     for _ in 0..100 {
         bench.broadcast(vec![b'x'; 1000]);
     }
@@ -79,7 +79,7 @@ fn eager_datagrams_stop_at_the_budget_of_the_interval() {
 
 #[test]
 fn repeated_accusations_queue_one_refutation() {
-    let mut bench = Bench::quiet();
+    let mut bench = TestNode::quiet();
     for incarnation in 1..5000 {
         bench.receive(&suspect("us", incarnation, "n9"));
     }
@@ -91,7 +91,7 @@ fn repeated_accusations_queue_one_refutation() {
 #[test]
 fn label_and_encryption_have_room_in_every_datagram() {
     let overhead = 29 + 2 + 4;
-    let mut bench = Bench::with(|config| {
+    let mut bench = TestNode::with(|config| {
         config.keyring = Key::new(&[1; 16]).ok().map(Keyring::new);
         config.label = "blue".to_owned();
         config.compression = false;
@@ -101,7 +101,7 @@ fn label_and_encryption_have_room_in_every_datagram() {
         let payload = Bytes::from(format!("{number:0>100}"));
         bench.node.broadcast(Some(number.to_string()), payload);
     }
-    bench.pass(SECOND * 3);
+    bench.advance(SECOND * 3);
     let sizes: Vec<usize> = std::iter::from_fn(|| bench.node.poll_transmit())
         .map(|transmit| transmit.bytes.len() + overhead)
         .collect();
@@ -120,7 +120,7 @@ fn without_broadcasts_no_gossip_timer_is_armed() {
     let mut bench = gossiping();
     bench.fill(9);
     assert!(bench.node.poll_timeout().is_some());
-    bench.pass(SECOND * 5);
+    bench.advance(SECOND * 5);
     assert_eq!(bench.node.membership_queue_len(), 0);
     assert_eq!(bench.node.poll_timeout(), None);
     bench.receive(&suspect("n2", 1, "n9"));
@@ -136,7 +136,7 @@ fn rounds_keep_their_phase_after_an_idle_period() {
     let first = bench.node.poll_timeout().expect("own announcement");
     let interval = bench.node.config.gossip_interval;
     for (millis, silence) in [(5_000, 37), (1, 3_600_000), (199, 1000), (0, 4321)] {
-        bench.pass(SECOND * 5 + MS * silence + MS * millis);
+        bench.advance(SECOND * 5 + MS * silence + MS * millis);
         assert_eq!(bench.node.poll_timeout(), None, "silent");
         bench.broadcast("news");
         let next = bench.node.poll_timeout().expect("a queued broadcast");
@@ -147,7 +147,7 @@ fn rounds_keep_their_phase_after_an_idle_period() {
 
 #[test]
 fn byte_budget_is_reset_after_an_idle_period() {
-    let mut bench = Bench::gossiping(9, |_| {});
+    let mut bench = TestNode::gossiping(9, |_| {});
     let budget = bench.node.config.eager_bytes_per_interval;
     for _ in 0..1000 {
         bench.broadcast(vec![b'x'; 1000]);
@@ -162,7 +162,7 @@ fn byte_budget_is_reset_after_an_idle_period() {
 
 #[test]
 fn round_armed_with_an_old_time_does_not_count_as_a_pause() {
-    let mut bench = Bench::gossiping(9, |_| {});
+    let mut bench = TestNode::gossiping(9, |_| {});
     // No timer fires for an hour, and then an input arrives without a time.
     bench.now += SECOND * 3600;
     bench.broadcast("news");
@@ -174,7 +174,7 @@ fn round_armed_with_an_old_time_does_not_count_as_a_pause() {
 #[test]
 fn gossip_reaches_suspects() {
     // The suspicion lasts, and no ping carries the broadcast.
-    let mut bench = Bench::gossiping(2, |config| config.probe_interval = SECOND * 3600);
+    let mut bench = TestNode::gossiping(2, |config| config.probe_interval = SECOND * 3600);
     bench.receive(&suspect("n2", 1, "n9"));
     bench.broadcast("news");
     // The eager datagram is no part of a round.
@@ -192,10 +192,10 @@ fn gossip_reaches_dead_members_but_not_left_ones() {
     bench.receive(&dead("n2", 1, "n9"));
     bench.receive(&dead("n3", 1, "n3"));
     bench.transmits();
-    bench.pass(SECOND * 29);
+    bench.advance(SECOND * 29);
     let to: BTreeSet<SocketAddr> = bench.transmits().iter().map(|(to, _)| *to).collect();
     assert_eq!(to, BTreeSet::from([address(2)]));
-    bench.pass(SECOND * 2);
+    bench.advance(SECOND * 2);
     bench.broadcast("news");
     assert_eq!(bench.sent_within(SECOND * 2), []);
 }
@@ -206,7 +206,7 @@ fn long_broadcasts_go_by_stream_or_are_dropped() {
     for (length, queued, by_stream, too_long) in
         [(1395, 1, 0, 0), (1396, 0, 1, 0), ((1 << 20) + 1, 0, 0, 1)]
     {
-        let mut bench = Bench::quiet();
+        let mut bench = TestNode::quiet();
         bench.fill(3);
         bench.broadcast(vec![0; length]);
         assert_eq!(bench.node.user_queue_len(), queued, "{length}");
@@ -218,7 +218,7 @@ fn long_broadcasts_go_by_stream_or_are_dropped() {
 
 #[test]
 fn leave_is_announced_and_waits_for_its_transmission() {
-    let mut bench = Bench::gossiping(6, |_| {});
+    let mut bench = TestNode::gossiping(6, |_| {});
     bench.events();
     bench.node.leave(bench.now);
     bench.node.leave(bench.now);
@@ -229,7 +229,7 @@ fn leave_is_announced_and_waits_for_its_transmission() {
     assert!(bench.node.leave_pending());
     assert!(matches!(&bench.events()[..], [Event::Left(us)] if us.state == NodeState::Left));
     let rounds = (0..20).position(|_| {
-        bench.pass(MS * 200);
+        bench.advance(MS * 200);
         !bench.node.leave_pending()
     });
     assert_eq!(rounds, Some(3), "four transmits");
@@ -241,38 +241,38 @@ fn leave_is_announced_and_waits_for_its_transmission() {
 
 #[test]
 fn leave_without_peers_completes_at_once() {
-    let mut bench = Bench::with(|_| {});
+    let mut bench = TestNode::with(|_| {});
     bench.node.leave(bench.now);
     assert!(!bench.node.leave_pending());
 }
 
 #[test]
 fn seeds_are_tried_again_until_one_answers() {
-    let mut bench = Bench::with(|config| {
+    let mut bench = TestNode::with(|config| {
         config.probe_interval = Duration::ZERO;
         config.push_pull_interval = Duration::ZERO;
     });
     bench.node.add_seeds(bench.now, &[address(2), address(1)]);
-    bench.pass(SECOND * 3);
+    bench.advance(SECOND * 3);
     assert_eq!(bench.requests(), [exchange(2, true, true)], "not itself");
-    bench.pass(SECOND * 300);
+    bench.advance(SECOND * 300);
     let attempts = bench.requests().len();
     assert!(
         (25..=38).contains(&attempts),
         "about every ten seconds: {attempts}"
     );
     bench.announce(alive(2, 1));
-    bench.pass(SECOND * 300);
+    bench.advance(SECOND * 300);
     assert_eq!(bench.requests(), [], "the seed is a member now");
 }
 
 #[test]
 fn reaped_member_is_contacted() {
-    let mut bench = Bench::with(|config| config.push_pull_interval = Duration::ZERO);
+    let mut bench = TestNode::with(|config| config.push_pull_interval = Duration::ZERO);
     bench.fill(3);
     bench.receive(&dead("n2", 1, "n9"));
     bench.receive(&dead("n3", 1, "n3"));
-    bench.pass(SECOND * 120);
+    bench.advance(SECOND * 120);
     assert_eq!(
         (bench.state("n2"), bench.state("n3")),
         (None, None),
@@ -290,7 +290,7 @@ fn reaped_member_is_contacted() {
 
 #[test]
 fn burst_delays_other_sources_by_at_most_one_round() {
-    let mut bench = Bench::gossiping(5, |config| config.eager_bytes_per_interval = 0);
+    let mut bench = TestNode::gossiping(5, |config| config.eager_bytes_per_interval = 0);
     let burst = (0..1000).map(|number| ("burst", number, number % 2 == 0));
     for (source, number, urgent) in burst.chain([("other", 0, false)]) {
         let key = format!("{source} {urgent} {number}");
@@ -317,7 +317,7 @@ fn burst_delays_other_sources_by_at_most_one_round() {
 
 #[test]
 fn full_queue_keeps_the_announcement_of_this_node() {
-    let mut bench = Bench::quiet();
+    let mut bench = TestNode::quiet();
     for number in 0..3000 {
         bench.announce(alive_at(&format!("m{number}"), address(7), 1));
     }

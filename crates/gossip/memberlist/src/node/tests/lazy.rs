@@ -7,8 +7,8 @@ const OURS: &[u8] = b"ours";
 
 /// Returns `us` with members `n2` to `n9` and empty queues. Members for which `understand` holds
 /// support lazy push.
-fn among(understand: impl Fn(u8) -> bool) -> Bench {
-    let mut bench = Bench::with(|config| {
+fn lazy_push_node(understand: impl Fn(u8) -> bool) -> TestNode {
+    let mut bench = TestNode::with(|config| {
         config.meta = Bytes::from_static(OURS);
         config.lazy_push = Some(|meta| meta == OURS);
         config.probe_interval = Duration::ZERO;
@@ -29,7 +29,7 @@ fn among(understand: impl Fn(u8) -> bool) -> Bench {
 }
 
 /// Builds an *IHAVE* or *IWANT* message with the IDs of `contents`.
-fn list(kind: u8, contents: &[&[u8]]) -> Message {
+fn id_list_message(kind: u8, contents: &[&[u8]]) -> Message {
     let mut bytes = vec![0xd2, kind];
     for content in contents {
         bytes.extend(message_id(content).to_le_bytes());
@@ -38,7 +38,7 @@ fn list(kind: u8, contents: &[&[u8]]) -> Message {
 }
 
 /// Datagrams of the next gossip round.
-fn round(bench: &mut Bench) -> Sent {
+fn round(bench: &mut TestNode) -> Sent {
     bench.sent_within(MS * 200)
 }
 
@@ -52,25 +52,28 @@ fn brief() -> Priority {
 
 #[test]
 fn gossip_rounds_send_the_ids_of_eager_messages() {
-    let mut bench = among(|_| true);
+    let mut bench = lazy_push_node(|_| true);
     bench.broadcast("news");
     assert_ne!(count_bare(&bench.transmits(), &user(b"news")), 0);
     // The ID is sent as often as the message itself would have been.
     for expected in [8, 8, 8, 8, 0] {
         let sent = round(&mut bench);
-        assert_eq!(count_bare(&sent, &list(b'H', &[b"news"])), expected);
+        assert_eq!(
+            count_bare(&sent, &id_list_message(b'H', &[b"news"])),
+            expected
+        );
     }
     assert_eq!(bench.node.user_queue_len(), 0);
 }
 
 #[test]
 fn only_receivers_of_ids_may_request_messages() {
-    let mut bench = among(|_| true);
+    let mut bench = lazy_push_node(|_| true);
     bench.broadcast("one");
     bench.broadcast("two");
     bench.transmits();
-    let want = list(b'W', &[b"two", b"unknown"]);
-    let request = |bench: &mut Bench, id| {
+    let want = id_list_message(b'W', &[b"two", b"unknown"]);
+    let request = |bench: &mut TestNode, id| {
         bench.receive_from(address(id), &encode(&want));
         bench.transmits()
     };
@@ -83,37 +86,37 @@ fn only_receivers_of_ids_may_request_messages() {
     round(&mut bench);
     for _ in 0..3 {
         let sent = round(&mut bench);
-        assert_eq!(count_bare(&sent, &list(b'H', &[b"two"])), 8);
+        assert_eq!(count_bare(&sent, &id_list_message(b'H', &[b"two"])), 8);
     }
     assert_eq!(round(&mut bench), []);
 }
 
 #[test]
 fn missing_messages_are_requested_at_a_limited_rate() {
-    let mut bench = among(|_| true);
+    let mut bench = lazy_push_node(|_| true);
     bench.receive(&user(b"seen"));
     assert_eq!(bench.events(), [Event::Message("seen".into())]);
     bench.receive(&user(b"seen"));
     assert_eq!(bench.events(), [], "already delivered");
     assert_eq!(bench.node.counters().messages_repeated, 1);
-    let ids = list(b'H', &[b"seen", b"missed"]);
+    let ids = id_list_message(b'H', &[b"seen", b"missed"]);
     bench.receive(&ids);
-    let want = list(b'W', &[b"missed"]);
+    let want = id_list_message(b'W', &[b"missed"]);
     assert_eq!(bench.transmits(), [(address(99), vec![want.clone()])]);
     bench.receive(&ids);
     assert_eq!(bench.transmits(), [], "request pending");
-    bench.pass(MS * 200);
+    bench.advance(MS * 200);
     bench.receive(&ids);
     assert_eq!(bench.transmits(), [(address(99), vec![want])]);
     bench.receive(&user(b"missed"));
-    bench.pass(MS * 200);
+    bench.advance(MS * 200);
     bench.receive(&ids);
     assert_eq!(bench.transmits(), []);
     assert_eq!(bench.events(), [Event::Message("missed".into())]);
     // Seen messages are forgotten after a while.
-    bench.pass(SECOND * 5);
+    bench.advance(SECOND * 5);
     bench.receive(&user(b"other"));
-    bench.pass(SECOND * 5);
+    bench.advance(SECOND * 5);
     bench.receive(&user(b"another"));
     bench.receive(&user(b"seen"));
     assert_eq!(bench.events().len(), 3);
@@ -121,13 +124,13 @@ fn missing_messages_are_requested_at_a_limited_rate() {
 
 #[test]
 fn requests_are_repeated_and_replaced_by_a_state_exchange() {
-    let mut bench = among(|_| true);
-    let ids = list(b'H', &[b"missed", b"late"]);
+    let mut bench = lazy_push_node(|_| true);
+    let ids = id_list_message(b'H', &[b"missed", b"late"]);
 
     bench.receive_from(address(5), &encode(&ids));
     assert_eq!(bench.transmits().len(), 1);
     bench.receive(&user(b"late"));
-    let want = list(b'W', &[b"missed"]);
+    let want = id_list_message(b'W', &[b"missed"]);
     for _ in 2..=6 {
         assert_eq!(round(&mut bench), [(address(5), vec![want.clone()])]);
     }
@@ -145,8 +148,8 @@ fn requests_are_repeated_and_replaced_by_a_state_exchange() {
 
 #[test]
 fn sent_messages_are_remembered_for_a_limited_time() {
-    let mut bench = among(|_| true);
-    let remembered = |bench: &Bench| bench.node.lazy_push.seen_len();
+    let mut bench = lazy_push_node(|_| true);
+    let remembered = |bench: &TestNode| bench.node.lazy_push.seen_len();
     let before = remembered(&bench);
     for second in 0..60 {
         bench.broadcast(format!("{second}"));
@@ -158,22 +161,25 @@ fn sent_messages_are_remembered_for_a_limited_time() {
 
 #[test]
 fn rounds_repeat_contents_for_members_without_lazy_push() {
-    let mut bench = among(|id| id != 9);
+    let mut bench = lazy_push_node(|id| id != 9);
     bench.broadcast("news");
     bench.transmits();
     let sent = round(&mut bench);
     assert_eq!(receivers(&sent, &user(b"news")).len(), 8);
-    let lazy = receivers(&sent, &list(b'H', &[b"news"]));
+    let lazy = receivers(&sent, &id_list_message(b'H', &[b"news"]));
     assert!(lazy.len() == 7 && !lazy.contains(&address(9)), "{lazy:?}");
     assert!(sent.iter().all(|(_, parts)| parts.len() == 1));
 }
 
 #[test]
 fn brief_messages_are_sent_only_to_members_with_lazy_push() {
-    let mut bench = among(|id| id < 6);
+    let mut bench = lazy_push_node(|id| id < 6);
     bench.node.broadcast_with(None, "full".into(), &brief());
     let eager = (bench.transmits(), user(b"short"));
-    for (sent, message) in [eager, (round(&mut bench), list(b'H', &[b"short"]))] {
+    for (sent, message) in [
+        eager,
+        (round(&mut bench), id_list_message(b'H', &[b"short"])),
+    ] {
         assert_eq!(count_bare(&sent, &message), 4);
         assert!(sent.iter().all(|(to, _)| *to < address(6)), "{sent:?}");
     }
@@ -181,7 +187,7 @@ fn brief_messages_are_sent_only_to_members_with_lazy_push() {
 
 #[test]
 fn message_after_a_queued_full_one_is_sent_in_full() {
-    let mut bench = among(|_| true);
+    let mut bench = lazy_push_node(|_| true);
     let key = || Some("key".to_owned());
 
     bench.node.broadcast(key(), "first".into());
@@ -198,8 +204,8 @@ fn message_after_a_queued_full_one_is_sent_in_full() {
 
 #[test]
 fn disabled_lazy_push_delivers_ids_as_messages() {
-    let mut bench = Bench::quiet();
-    let ids = list(b'H', &[b"missed"]);
+    let mut bench = TestNode::quiet();
+    let ids = id_list_message(b'H', &[b"missed"]);
     bench.receive(&ids);
     bench.receive(&ids);
     assert_eq!(bench.events().len(), 2);
@@ -208,7 +214,7 @@ fn disabled_lazy_push_delivers_ids_as_messages() {
 
 #[test]
 fn burst_is_advertised_and_fetched_within_the_budget() {
-    let mut bench = among(|_| true);
+    let mut bench = lazy_push_node(|_| true);
     let content = |index: usize| Bytes::from(format!("{index:0900}"));
     let contents: Vec<Bytes> = (0..1000).map(content).collect();
     for (index, content) in contents.iter().enumerate() {
@@ -221,7 +227,7 @@ fn burst_is_advertised_and_fetched_within_the_budget() {
     let to_one = sent.iter().filter(|(to, _)| *to == address(4));
     assert_eq!(to_one.count(), 3, "a thousand numbers of four bytes");
     let wanted: Vec<&[u8]> = contents[..300].iter().map(|content| &content[..]).collect();
-    let want = list(b'W', &wanted);
+    let want = id_list_message(b'W', &wanted);
     bench.receive_from(address(4), &encode(&want));
     let sent = bench.transmits();
     let answered: usize = sent.iter().map(|(_, parts)| 905 * parts.len()).sum();

@@ -54,9 +54,9 @@ fn longest_announcement_fits_the_smallest_datagram() {
         config.udp_buffer_size = min;
         config.validate().expect("enough");
 
-        let mut bench = Bench::with(|settings| *settings = config);
+        let mut bench = TestNode::with(|settings| *settings = config);
         bench.receive_from(address(99), &encoded);
-        bench.pass(SECOND);
+        bench.advance(SECOND);
         let sent = bench.datagrams();
         assert!(
             sent.iter()

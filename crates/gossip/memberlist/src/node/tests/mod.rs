@@ -30,12 +30,12 @@ use crate::wire::{decode_packet, message::*, testing::*};
 type Sent = Vec<(SocketAddr, Vec<Message>)>;
 
 /// A node called `us` at 10.0.0.1, and the current time.
-struct Bench {
+struct TestNode {
     node: Node,
     now: Instant,
 }
 
-impl Bench {
+impl TestNode {
     fn with(change: impl FnOnce(&mut Config)) -> Self {
         let mut config = Config::lan("us", address(1).ip());
         change(&mut config);
@@ -150,29 +150,29 @@ impl Bench {
     }
 
     /// Lets `time` pass, deadline by deadline.
-    fn pass(&mut self, time: Duration) {
+    fn advance(&mut self, time: Duration) {
         let end = self.now + time;
         while self.node.poll_timeout().is_some_and(|next| next <= end) {
             self.step();
         }
         self.now = end;
-        self.node.note_time(end);
+        self.node.advance_clock(end);
     }
 
     /// Lets `time` pass. Returns the datagrams that were waiting or are sent meanwhile.
     fn sent_within(&mut self, time: Duration) -> Sent {
-        self.pass(time);
+        self.advance(time);
         self.transmits()
     }
 
     /// Lets `time` pass while the pings to addresses that are `live` are answered.
-    fn pass_answered(&mut self, time: Duration, live: impl Fn(SocketAddr) -> bool) {
+    fn advance_with_acks(&mut self, time: Duration, live: impl Fn(SocketAddr) -> bool) {
         let end = self.now + time;
         while self.now < end {
             for (_, ping) in self.pings().iter().filter(|(to, _)| live(*to)) {
                 self.receive(&ack(ping.seq_no));
             }
-            self.pass(MS * 50);
+            self.advance(MS * 50);
         }
     }
 

@@ -18,8 +18,8 @@ fn announcements() -> impl Strategy<Value = Vec<Message>> {
 }
 
 /// Returns a node that knew `n2` at incarnation 1 and has then received these messages.
-fn after(messages: &[Message]) -> Bench {
-    let mut bench = Bench::with(|_| {});
+fn node_after(messages: &[Message]) -> TestNode {
+    let mut bench = TestNode::with(|_| {});
     bench.fill(2);
     for message in messages {
         bench.receive(message);
@@ -38,17 +38,17 @@ proptest! {
         repeated: prop::sample::Index,
     ) {
         messages.push(accusation);
-        let expected = after(&messages).state("n2");
+        let expected = node_after(&messages).state("n2");
         messages.push(repeated.get(&messages).clone());
         let shuffled = Vec::from_iter(order.iter().filter_map(|at| messages.get(*at).cloned()));
-        prop_assert_eq!(after(&shuffled).state("n2"), expected);
+        prop_assert_eq!(node_after(&shuffled).state("n2"), expected);
     }
 
     #[test]
     fn later_announcement_beats_any_accusations(
         accusations in prop::collection::vec(accusation(), 0..6),
     ) {
-        let mut bench = after(&accusations);
+        let mut bench = node_after(&accusations);
         bench.announce(alive(2, 9));
         prop_assert_eq!(bench.state("n2"), Some((NodeState::Alive, 9)));
     }
@@ -66,8 +66,8 @@ proptest! {
         // Any message that arrives twice in a row: the second copy is a repetition.
         let repeated = repeated.get(&messages).clone();
         messages.push(repeated.clone());
-        let mut bench = after(&messages);
-        let observe = |bench: &Bench| {
+        let mut bench = node_after(&messages);
+        let observe = |bench: &TestNode| {
             let mut counters = *bench.node.counters();
             // A suspicion may be repeated to the suspect once, and an outdated one answered.
             counters.accusations_repeated = 0;

@@ -3,8 +3,8 @@
 use super::*;
 
 /// Returns a node that only probes, with `count` members including itself.
-fn probing(count: u8) -> Bench {
-    let mut bench = Bench::only(|config| {
+fn probing(count: u8) -> TestNode {
+    let mut bench = TestNode::only(|config| {
         config.probe_interval = SECOND;
         config.watch_neighbour = false;
     });
@@ -13,15 +13,15 @@ fn probing(count: u8) -> Bench {
 }
 
 /// A node with suspicions of the usual length that starts no probe by itself.
-fn suspecting(count: u8) -> Bench {
-    let mut bench = Bench::quiet();
+fn suspecting(count: u8) -> TestNode {
+    let mut bench = TestNode::quiet();
     bench.node.config.probe_interval = SECOND;
     bench.fill(count);
     bench
 }
 
 /// Refuses the pings by TCP, as a host without its agent does.
-fn refuse_connections(bench: &mut Bench) {
+fn refuse_connections(bench: &mut TestNode) {
     for request in bench.requests() {
         if let StreamRequest::Ping { ping, .. } = request {
             bench.node.handle_tcp_ping(ping.seq_no, TcpOutcome::Reached);
@@ -57,7 +57,7 @@ fn every_live_member_is_probed_once_per_cycle_in_changing_order() {
 fn new_members_are_spread_over_the_probe_order() {
     let mut places: BTreeMap<usize, u32> = BTreeMap::new();
     for seed in 0..400 {
-        let mut bench = Bench::with(|config| config.seed = seed);
+        let mut bench = TestNode::with(|config| config.seed = seed);
         bench.fill(5);
         let mut order = bench.node.table.in_probe_order();
         let place = order.position(|entry| entry.name == "n5");
@@ -74,17 +74,17 @@ fn new_members_are_spread_over_the_probe_order() {
 fn early_ack_ends_the_round_without_indirect_probes() {
     let mut bench = probing(5);
     let (_, seq_no, _) = bench.next_ping();
-    bench.pass(MS * 99);
+    bench.advance(MS * 99);
     bench.receive(&ack(seq_no));
     bench.receive(&ack(seq_no));
-    bench.pass(MS * 800);
+    bench.advance(MS * 800);
     assert_eq!((bench.transmits(), bench.requests()), (vec![], vec![]));
     assert_eq!(bench.node.counters().probes_succeeded, 1);
     assert_eq!(bench.node.counters().acks_unknown, 1, "the second");
 }
 
 /// Sent datagrams except those that only ping `target`.
-fn others(target: SocketAddr, mut sent: Sent) -> Sent {
+fn without_pings_to(target: SocketAddr, mut sent: Sent) -> Sent {
     sent.retain(|(to, parts)| *to != target || !matches!(parts[..], [Message::Ping(_)]));
     sent
 }
@@ -99,7 +99,11 @@ fn unanswered_ping_is_repeated_until_the_round_ends() {
         assert_eq!(bench.sent_within(MS), [(target, vec![again.clone()])]);
     }
     let sent = bench.sent_within(MS * 599);
-    assert_eq!(others(target, sent.clone()).len(), 3, "the relays");
+    assert_eq!(
+        without_pings_to(target, sent.clone()).len(),
+        3,
+        "the relays"
+    );
     assert_eq!(sent.len(), 3 + 5);
     assert_eq!(bench.node.counters().pings_repeated, 9);
     bench.receive(&ack(seq_no));
@@ -116,9 +120,9 @@ fn silent_target_is_probed_through_relays_and_by_stream() {
     bench.receive(&dead("n4", 1, "x"));
     let (target, seq_no, _) = bench.next_ping();
     let began = bench.now;
-    bench.pass(MS * 500);
+    bench.advance(MS * 500);
     let mut relays = Vec::new();
-    for (to, parts) in others(target, bench.transmits()) {
+    for (to, parts) in without_pings_to(target, bench.transmits()) {
         let Message::IndirectPing(request) = &parts[0] else {
             panic!("{parts:?}")
         };
@@ -145,11 +149,11 @@ fn silent_target_is_probed_through_relays_and_by_stream() {
 
 /// Runs the first probe round to its failure, in a cluster of `count` members and with `nacks`
 /// received. Returns the health score after it.
-fn failed_round(count: u8, nacks: u32, score: u32) -> (Bench, u32) {
+fn failed_round(count: u8, nacks: u32, score: u32) -> (TestNode, u32) {
     let mut bench = probing(count);
     bench.node.awareness.apply(score as i32);
     let (_, seq_no, _) = bench.next_ping();
-    bench.pass(MS * 600);
+    bench.advance(MS * 600);
     for _ in 0..nacks {
         bench.receive(&nack(seq_no));
     }
@@ -188,15 +192,15 @@ fn poor_health_stretches_only_the_round() {
     let mut bench = probing(5);
     bench.node.awareness.apply(3);
     let (target, _, _) = bench.next_ping();
-    bench.pass(MS * 499);
-    assert_eq!(others(target, bench.transmits()), []);
-    bench.pass(MS);
-    assert_eq!(others(target, bench.transmits()).len(), 3);
-    bench.pass(MS * 3499);
+    bench.advance(MS * 499);
+    assert_eq!(without_pings_to(target, bench.transmits()), []);
+    bench.advance(MS);
+    assert_eq!(without_pings_to(target, bench.transmits()).len(), 3);
+    bench.advance(MS * 3499);
     assert_eq!(bench.node.counters().probes_failed, 0);
-    let sent = others(target, bench.transmits());
+    let sent = without_pings_to(target, bench.transmits());
     assert_eq!(sent, [], "ticks during the round wait");
-    bench.pass(MS);
+    bench.advance(MS);
     assert_eq!(bench.node.counters().probes_failed, 1);
     let pings = bench.transmits();
     assert_eq!(pings.len(), 1, "one round follows: {pings:?}");
@@ -206,11 +210,11 @@ fn poor_health_stretches_only_the_round() {
 fn ack_by_stream_alone_is_a_success_and_counted() {
     let mut bench = probing(5);
     let (_, seq_no, _) = bench.next_ping();
-    bench.pass(MS * 600);
+    bench.advance(MS * 600);
     let other = seq_no.wrapping_add(1);
     bench.node.handle_tcp_ping(other, TcpOutcome::Answered);
     bench.node.handle_tcp_ping(seq_no, TcpOutcome::Answered);
-    bench.pass(MS * 400);
+    bench.advance(MS * 400);
     let counters = bench.node.counters();
     assert_eq!(counters.probes_answered_by_tcp_only, 1);
     assert_eq!((counters.suspicions, bench.node.health_score()), (0, 0));
@@ -235,9 +239,9 @@ fn unreachable_suspect_is_reminded_until_it_refutes() {
     bench.transmits();
     // The local round with n2 fails; reminding n3 is the task of another member.
     bench.node.start_probe(bench.now, "n2".to_owned());
-    bench.pass(MS * 500);
+    bench.advance(MS * 500);
     refuse_connections(&mut bench);
-    bench.pass(MS * 500);
+    bench.advance(MS * 500);
     assert_eq!(bench.state("n2"), Some((NodeState::Suspect, 1)));
     bench.transmits();
     let reminder = (address(2), vec![suspect("n2", 1, "us")]);
@@ -253,16 +257,16 @@ fn unreachable_suspect_is_reminded_until_it_refutes() {
 
 #[test]
 fn number_of_reminded_suspects_is_bounded() {
-    let mut bench = Bench::only(|config| config.awareness_max_multiplier = 1);
+    let mut bench = TestNode::only(|config| config.awareness_max_multiplier = 1);
     bench.node.config.probe_interval = SECOND;
     bench.fill(20);
     for id in 2..=20 {
         bench.node.start_probe(bench.now, format!("n{id}"));
-        bench.pass(MS * 1000);
+        bench.advance(MS * 1000);
     }
     bench.transmits();
     let before = bench.node.counters().suspects_reminded;
-    bench.pass(MS * 1000);
+    bench.advance(MS * 1000);
     assert_eq!(bench.node.counters().suspects_reminded - before, 4);
 }
 
@@ -283,7 +287,7 @@ fn ack_goes_to_the_sender_or_its_known_address() {
             source,
             ..probe(7, target)
         });
-        let mut bench = Bench::quiet();
+        let mut bench = TestNode::quiet();
         bench.fill(2);
         bench.receive(&message);
         let to = bench.transmits().first().map(|(to, _)| *to);
@@ -293,7 +297,7 @@ fn ack_goes_to_the_sender_or_its_known_address() {
 
 #[test]
 fn one_datagram_gets_four_replies() {
-    let mut bench = Bench::quiet();
+    let mut bench = TestNode::quiet();
     let request = encode(&ping(7, "us"));
     bench.receive_from(address(99), &compound(&[&request[..]; 50]));
     assert_eq!(bench.transmits().len(), 4);
@@ -310,12 +314,12 @@ fn relay_forwards_one_ack_or_sends_a_nack() {
         (false, 499, vec![ack(42)]),
         (false, 500, vec![]),
     ] {
-        let mut bench = Bench::quiet();
+        let mut bench = TestNode::quiet();
         bench.fill(2);
         bench.receive(&indirect(42, 2, wants_nack));
         let (target, relayed) = bench.pings().remove(0);
         assert_eq!(target, address(2));
-        bench.pass(MS * delay);
+        bench.advance(MS * delay);
         bench.receive(&ack(relayed.seq_no));
         let sent = bench.sent_within(SECOND * 2);
         assert!(sent.iter().all(|(to, _)| *to == address(99)), "{sent:?}");
@@ -327,7 +331,7 @@ fn relay_forwards_one_ack_or_sends_a_nack() {
 
 #[test]
 fn relays_serve_only_members_and_are_bounded() {
-    let mut bench = Bench::quiet();
+    let mut bench = TestNode::quiet();
     bench.receive(&indirect(42, 66, true));
     let sent = bench.transmits();
     assert_eq!(sent.len(), 1);
@@ -338,7 +342,7 @@ fn relays_serve_only_members_and_are_bounded() {
     }
     assert_eq!(bench.node.relays.len(), 1024);
     assert_eq!(bench.node.counters().relays_refused, 1 + 76);
-    bench.pass(SECOND);
+    bench.advance(SECOND);
     assert_eq!((bench.node.relays.len(), bench.node.timers.len()), (0, 0));
 }
 
@@ -367,7 +371,7 @@ fn confirmations_shorten_the_suspicion_and_are_relayed_once() {
         assert_eq!(bench.queued("n2"), passed_on, "{from}");
     }
     bench.events();
-    bench.pass(MS * 5000);
+    bench.advance(MS * 5000);
     assert_eq!(bench.state("n2"), Some((NodeState::Dead, 1)));
     assert!(matches!(&bench.events()[..], [Event::Left(m)] if m.state == NodeState::Dead));
 }
@@ -376,7 +380,7 @@ fn confirmations_shorten_the_suspicion_and_are_relayed_once() {
 fn late_confirmations_do_not_count_as_a_pause() {
     let mut bench = suspecting(10);
     bench.receive(&suspect("n2", 1, "a"));
-    bench.pass(SECOND * 20);
+    bench.advance(SECOND * 20);
     bench.events();
     for from in ["b", "c", "d"] {
         bench.receive(&suspect("n2", 1, from));
@@ -392,13 +396,13 @@ fn late_confirmations_do_not_count_as_a_pause() {
 fn refutation_cancels_the_suspicion_timer() {
     let mut bench = suspecting(3);
     bench.receive(&suspect("n2", 1, "a"));
-    bench.pass(MS * 4000);
+    bench.advance(MS * 4000);
     bench.announce(alive(2, 2));
     assert_eq!(bench.node.timers.len(), 0);
     bench.receive(&suspect("n2", 2, "a"));
-    bench.pass(MS * 4999);
+    bench.advance(MS * 4999);
     assert_eq!(bench.state("n2"), Some((NodeState::Suspect, 2)));
-    bench.pass(MS);
+    bench.advance(MS);
     assert_eq!(bench.state("n2"), Some((NodeState::Dead, 2)));
 }
 
@@ -462,7 +466,7 @@ fn pings_by_stream_go_only_to_peers_that_support_them() {
         target.versions = Versions([1, version, 2, 0, 0, 0]);
         bench.announce(target);
         bench.next_ping();
-        bench.pass(MS * 500);
+        bench.advance(MS * 500);
         assert_eq!(bench.requests().len(), pings, "{version} {enabled}");
     }
 }

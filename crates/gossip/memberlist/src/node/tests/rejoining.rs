@@ -1,13 +1,13 @@
 //! Contact with failed members and seeds: selection, frequency and expiry.
 
-use super::super::Lost;
+use super::super::LostMember;
 use super::*;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// A node that only contacts lost members and reaps dead ones.
-fn reaping() -> Bench {
-    Bench::with(|config| {
+fn reaping() -> TestNode {
+    TestNode::with(|config| {
         config.gossip_interval = Duration::ZERO;
         config.push_pull_interval = Duration::ZERO;
         config.eager_bytes_per_interval = 0;
@@ -17,12 +17,12 @@ fn reaping() -> Bench {
 }
 
 /// A node that only contacts lost members.
-fn remembering() -> Bench {
-    Bench::only(|config| config.rejoin_interval = SECOND * 30)
+fn remembering() -> TestNode {
+    TestNode::only(|config| config.rejoin_interval = SECOND * 30)
 }
 
 /// Number of contacts per address in this time.
-fn contacts(bench: &mut Bench, time: Duration) -> BTreeMap<SocketAddr, u32> {
+fn contacts(bench: &mut TestNode, time: Duration) -> BTreeMap<SocketAddr, u32> {
     bench.sent_within(time);
     let mut contacts = BTreeMap::new();
     for request in bench.requests() {
@@ -34,8 +34,8 @@ fn contacts(bench: &mut Bench, time: Duration) -> BTreeMap<SocketAddr, u32> {
     contacts
 }
 
-fn lost(id: u8, failed: Option<Duration>) -> Lost {
-    Lost {
+fn lost(id: u8, failed: Option<Duration>) -> LostMember {
+    LostMember {
         name: format!("n{id}"),
         addr: address(id),
         failed,
@@ -55,7 +55,7 @@ fn failed_member_is_contacted_regularly_for_days() {
         let counts = contacts(&mut bench, SECOND * 360);
         assert!(counts[&address(2)] >= 9, "{counts:?} in hour {hour}");
         assert!(counts[&address(9)] >= 9, "{counts:?}");
-        bench.pass(SECOND * 3240);
+        bench.advance(SECOND * 3240);
         bench.requests();
     }
 }
@@ -90,28 +90,28 @@ fn states_are_exchanged_only_with_a_node_of_the_same_name() {
         bench.node.handle_tcp_ping(ping.seq_no, outcome);
     }
     assert_eq!(bench.requests(), [exchange(2, false, true)]);
-    assert_eq!(bench.node.lost(bench.now).len(), 1);
+    assert_eq!(bench.node.lost_members(bench.now).len(), 1);
     bench.announce(alive(2, 1));
-    assert_eq!(bench.node.lost(bench.now), [], "returned");
+    assert_eq!(bench.node.lost_members(bench.now), [], "returned");
 }
 
 #[test]
 fn members_that_left_are_remembered_but_not_contacted() {
     let mut bench = reaping();
     bench.fill(3);
-    let lost = |bench: &Bench| {
-        let lost = bench.node.lost(bench.now).into_iter();
+    let lost = |bench: &TestNode| {
+        let lost = bench.node.lost_members(bench.now).into_iter();
         Vec::from_iter(lost.map(|member| (member.name, member.has_left)))
     };
     bench.receive(&dead("n2", 1, "n2"));
     assert_eq!(lost(&bench), [("n2".to_owned(), true)]);
     bench.receive(&dead("n3", 1, "n2"));
-    bench.pass(SECOND * 120);
+    bench.advance(SECOND * 120);
     assert_eq!(
         lost(&bench),
         [("n2".to_owned(), true), ("n3".to_owned(), false)]
     );
-    let before = bench.node.lost(bench.now);
+    let before = bench.node.lost_members(bench.now);
     let mut next = remembering();
     next.node.add_lost(next.now, before);
     for bench in [&mut bench, &mut next] {
@@ -120,8 +120,8 @@ fn members_that_left_are_remembered_but_not_contacted() {
         assert!(!counts.contains_key(&address(2)), "{counts:?}");
     }
     assert_eq!(lost(&next).len(), 2);
-    bench.pass(DAY * 3);
-    assert_eq!(bench.node.lost(bench.now), [], "expired");
+    bench.advance(DAY * 3);
+    assert_eq!(bench.node.lost_members(bench.now), [], "expired");
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn lone_node_contacts_earlier_members_at_once() {
     // n2 may have left while this node was down, so it is forgotten once another member is known.
     bench.announce(alive(5, 1));
     contacts(&mut bench, SECOND * 700);
-    assert_eq!(bench.node.lost(bench.now).len(), 1);
+    assert_eq!(bench.node.lost_members(bench.now).len(), 1);
 }
 
 #[test]

@@ -4,17 +4,17 @@ use super::*;
 use crate::node::neighbours::heartbeat_number;
 
 /// A node that only probes.
-fn probing(members: u8) -> Bench {
-    let mut bench = Bench::only(|config| config.probe_interval = SECOND);
+fn probing(members: u8) -> TestNode {
+    let mut bench = TestNode::only(|config| config.probe_interval = SECOND);
     bench.fill(members);
     bench
 }
 
 /// Lets time pass while all members but `silent` answer by UDP. TCP pings end with `outcome`.
-fn pass(bench: &mut Bench, time: Duration, silent: &[u8], outcome: Option<TcpOutcome>) {
+fn pass(bench: &mut TestNode, time: Duration, silent: &[u8], outcome: Option<TcpOutcome>) {
     let end = bench.now + time;
     while bench.now < end {
-        bench.pass(MS * 5);
+        bench.advance(MS * 5);
         for (to, ping) in bench.pings() {
             if !silent.iter().any(|id| address(*id) == to) {
                 bench.receive_from(to, &encode(&ack(ping.seq_no)));
@@ -32,7 +32,7 @@ fn pass(bench: &mut Bench, time: Duration, silent: &[u8], outcome: Option<TcpOut
 fn time_to_death(members: u8, accused: &[u8], outcome: Option<TcpOutcome>) -> Duration {
     let mut bench = probing(members);
     let begin = bench.now;
-    let accuse = |bench: &mut Bench, by: &str| {
+    let accuse = |bench: &mut TestNode, by: &str| {
         for id in accused {
             bench.receive(&suspect(&format!("n{id}"), 1, by));
         }
@@ -64,7 +64,7 @@ fn silent_host_dies_sooner_than_a_stopped_agent() {
 }
 
 /// Returns a node of a small cluster that has just found `n2` silent, as the only accuser.
-fn accusing(members: u8) -> Bench {
+fn accusing(members: u8) -> TestNode {
     let mut bench = probing(members);
     while bench.state("n2") != Some((NodeState::Suspect, 1)) {
         pass(&mut bench, MS * 5, &[2], None);
@@ -123,7 +123,7 @@ fn neighbour_is_probed_every_interval() {
     let mut bench = probing(60);
     let mut pings = 0;
     for _ in 0..1000 {
-        bench.pass(MS * 10);
+        bench.advance(MS * 10);
         for (to, ping) in bench.pings() {
             // The watched neighbour is `n10`: the ring wraps from `us` to the lowest name.
             pings += u32::from(to == address(10));
@@ -142,7 +142,7 @@ fn neighbour_is_probed_only_if_its_own_heartbeat_is_late() {
             if step % 100 == 0 {
                 bench.receive_from(address(from), &encode(&ack(heartbeat_number(name))));
             }
-            bench.pass(MS * 10);
+            bench.advance(MS * 10);
             for (to, ping) in bench.pings() {
                 pings += u32::from(to == address(10));
                 bench.receive(&ack(ping.seq_no));
@@ -160,7 +160,7 @@ fn neighbour_is_probed_only_if_its_own_heartbeat_is_late() {
 fn heartbeats_go_to_the_previous_name_if_it_is_an_agent() {
     let is_agent: [fn(&[u8]) -> bool; 2] = [|_| true, |_| false];
     for (is_agent, count) in is_agent.into_iter().zip([10, 0]) {
-        let mut bench = Bench::only(|config| {
+        let mut bench = TestNode::only(|config| {
             config.probe_interval = SECOND;
             config.meta = Bytes::from_static(b"own");
             config.lazy_push = Some(is_agent);
@@ -182,7 +182,7 @@ fn heartbeats_go_to_the_previous_name_if_it_is_an_agent() {
 
 #[test]
 fn gossip_to_a_member_without_udp_becomes_state_exchanges() {
-    let mut bench = Bench::with(|config| {
+    let mut bench = TestNode::with(|config| {
         config.push_pull_interval = Duration::ZERO;
         config.rejoin_interval = Duration::ZERO;
     });
@@ -196,7 +196,7 @@ fn gossip_to_a_member_without_udp_becomes_state_exchanges() {
     bench.broadcast("news");
     let mut exchanges = 0;
     for _ in 0..90 {
-        bench.pass(MS * 10);
+        bench.advance(MS * 10);
         for (_, parts) in bench.transmits() {
             let is_probing = |part: &Message| matches!(part, Message::Ping(_) | Message::User(_));
             assert!(matches!(parts[0], Message::Ping(_)), "{parts:?}");
@@ -214,7 +214,7 @@ fn gossip_to_a_member_without_udp_becomes_state_exchanges() {
 
 #[test]
 fn broadcast_after_an_exchange_causes_another() {
-    let mut bench = Bench::with(|config| {
+    let mut bench = TestNode::with(|config| {
         config.push_pull_interval = Duration::ZERO;
         config.rejoin_interval = Duration::ZERO;
         config.gossip_interval = MS;
@@ -238,7 +238,7 @@ fn broadcast_after_an_exchange_causes_another() {
 
 #[test]
 fn first_ack_by_udp_resumes_gossip() {
-    let mut bench = Bench::with(|config| {
+    let mut bench = TestNode::with(|config| {
         config.push_pull_interval = Duration::ZERO;
         config.rejoin_interval = Duration::ZERO;
     });

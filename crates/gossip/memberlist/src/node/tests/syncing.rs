@@ -4,12 +4,12 @@ use super::super::SharedTable;
 use super::*;
 
 /// A node that only exchanges states.
-fn exchanging(seed: u64) -> Bench {
-    Bench::only(|config| (config.push_pull_interval, config.seed) = (SECOND * 20, seed))
+fn exchanging(seed: u64) -> TestNode {
+    TestNode::only(|config| (config.push_pull_interval, config.seed) = (SECOND * 20, seed))
 }
 
 /// Time until the next exchange, in intervals.
-fn first_exchange(bench: &Bench) -> f64 {
+fn first_exchange(bench: &TestNode) -> f64 {
     let at = bench.node.poll_timeout().expect("an exchange is due");
     let interval = bench.node.config.push_pull_interval;
     (at - bench.now).as_secs_f64() / interval.as_secs_f64()
@@ -35,7 +35,7 @@ fn exchanges_are_spread_after_a_simultaneous_start() {
     let rows = SharedTable::new(other.node.shared_rows());
     let first = |seed| {
         let mut bench = exchanging(seed);
-        bench.node.acquaint(bench.now, &rows);
+        bench.node.prefill_table(bench.now, &rows);
         first_exchange(&bench)
     };
     assert_spread((1..=64).map(first).collect(), 4.0);
@@ -71,7 +71,7 @@ fn acquainted_nodes_have_equal_tables() {
     for members in [1, 7] {
         let mut bench = exchanging(1);
         bench.fill(members);
-        bench.node.acquaint(bench.now, &rows);
+        bench.node.prefill_table(bench.now, &rows);
         assert_eq!(bench.node.members(), other.node.members());
         assert_eq!(bench.node.table_digest(), other.node.table_digest());
         let news = Message::Alive(alive(51, 1));
@@ -82,7 +82,7 @@ fn acquainted_nodes_have_equal_tables() {
 }
 
 fn digest_of(messages: &[Message]) -> u64 {
-    let mut bench = Bench::quiet();
+    let mut bench = TestNode::quiet();
     for message in messages {
         bench.receive(message);
     }
@@ -155,9 +155,9 @@ fn digest_excludes_dead_members() {
 
 #[test]
 fn digest_follows_every_change() {
-    let mut bench = Bench::quiet();
+    let mut bench = TestNode::quiet();
     let mut seen = vec![bench.node.table_digest()];
-    let mut changed = |bench: &mut Bench, message: &Message| {
+    let mut changed = |bench: &mut TestNode, message: &Message| {
         bench.receive(message);
         let digest = bench.node.table_digest();
         assert!(!seen.contains(&digest), "{message:?}");
@@ -174,14 +174,14 @@ fn digest_follows_every_change() {
     // The local suspicion expires.
     bench.announce(alive(3, 1));
     bench.receive(&suspect("n3", 1, "n9"));
-    bench.pass(SECOND * 60);
+    bench.advance(SECOND * 60);
     assert_eq!(bench.state("n3"), Some((NodeState::Dead, 1)));
     assert_eq!(bench.node.table_digest(), before);
 }
 
 #[test]
 fn exchange_without_a_table_brings_only_the_state() {
-    let mut bench = Bench::quiet();
+    let mut bench = TestNode::quiet();
     // Add a member whose protocol version makes every table merge fail.
     let mut odd = alive(2, 1);
     odd.versions.0[..3].copy_from_slice(&[1, 1, 1]);
@@ -205,7 +205,7 @@ fn exchange_without_a_table_brings_only_the_state() {
 fn partner_of_an_exchange_is_found_by_its_address() {
     let mut bench = exchanging(3);
     bench.fill(9);
-    bench.pass(SECOND * 120);
+    bench.advance(SECOND * 120);
     let requests = bench.requests();
     assert!(requests.len() > 1);
     for request in requests {
@@ -219,6 +219,6 @@ fn partner_of_an_exchange_is_found_by_its_address() {
     let addr = bench.node.member(&last).expect("a member").addr;
     bench.receive(&dead(&last, 1, "n99"));
     assert_eq!(bench.node.member_at(addr), None, "dead");
-    let member = bench.node.known_at(addr).expect("remembered");
+    let member = bench.node.last_member_at(addr).expect("remembered");
     assert_eq!((member.name, member.state), (last, NodeState::Dead));
 }

@@ -22,8 +22,8 @@ fn claim(kind: Claim, incarnation: u32) -> Message {
 }
 
 /// A bench with `n2` in `state` at incarnation 5 and no queued message about it.
-fn with_n2_in(state: NodeState) -> Bench {
-    let mut bench = Bench::quiet();
+fn with_n2_in(state: NodeState) -> TestNode {
+    let mut bench = TestNode::quiet();
     bench.receive(&claim(Claim::Alive, 5));
     match state {
         A => {}
@@ -103,7 +103,7 @@ fn transitions_by_state_message_and_incarnation() {
 
 #[test]
 fn only_an_announcement_adds_a_member() {
-    let mut bench = Bench::quiet();
+    let mut bench = TestNode::quiet();
     for kind in [Claim::Suspect, Claim::Dead, Claim::Leave] {
         bench.receive(&claim(kind, 7));
         assert_eq!(bench.state("n2"), None);
@@ -147,7 +147,7 @@ fn current_accusations_of_this_node_are_refuted() {
         (suspect("us", u32::MAX, "n9"), u32::MAX),
     ];
     for (message, after) in rows {
-        let mut bench = Bench::quiet();
+        let mut bench = TestNode::quiet();
         bench.transmits();
         bench.node.membership.remove(&"us".to_owned());
         bench.receive(&message);
@@ -163,7 +163,7 @@ fn current_accusations_of_this_node_are_refuted() {
 #[test]
 fn missed_refutation_is_repeated_at_a_limited_rate() {
     for accuse in [suspect, dead] {
-        let mut bench = Bench::quiet();
+        let mut bench = TestNode::quiet();
         bench.node.config.gossip_interval = MS * 200;
         bench.fill(3);
         bench.receive(&suspect("us", 1, "n2"));
@@ -185,7 +185,7 @@ fn missed_refutation_is_repeated_at_a_limited_rate() {
 
 #[test]
 fn own_incarnation_saturates() {
-    let mut bench = Bench::quiet();
+    let mut bench = TestNode::quiet();
     for _ in 0..3 {
         bench.receive(&suspect("us", u32::MAX, "n9"));
         assert_eq!(bench.state("us"), Some((A, u32::MAX)));
@@ -195,7 +195,7 @@ fn own_incarnation_saturates() {
 
 #[test]
 fn leaving_node_is_not_announced_again() {
-    let mut bench = Bench::quiet();
+    let mut bench = TestNode::quiet();
     bench.fill(3);
     bench.node.leave(bench.now);
     bench.events();
@@ -227,7 +227,7 @@ fn irrefutable_accusations_are_dropped() {
 
 #[test]
 fn mapped_address_is_equal_and_passed_on_unchanged() {
-    let mut bench = Bench::gossiping(3, |_| {});
+    let mut bench = TestNode::gossiping(3, |_| {});
     bench.events();
     let mut announcement = alive(2, 6);
     announcement.addr = mapped(2);
@@ -246,7 +246,7 @@ fn death_in_the_table_of_a_peer_is_only_a_suspicion() {
         let mut bench = with_n2_in(A);
         bench.node.config.probe_interval = SECOND;
         bench.merge(vec![push_node(2, 5, remote_state)]);
-        bench.pass(SECOND);
+        bench.advance(SECOND);
         assert_eq!(bench.state("n2"), Some((after, 5)), "{remote_state:?}");
     }
 }
@@ -275,7 +275,7 @@ fn incompatible_versions_reject_the_exchange() {
         ([1, 5, 2, 0, 5, 1], false),
     ];
     for (versions, merges) in rows {
-        let mut bench = Bench::quiet();
+        let mut bench = TestNode::quiet();
         let mut node = push_node(2, 1, A);
         node.versions = Versions(versions);
         let remote = table(false, vec![node], "state");
@@ -287,7 +287,7 @@ fn incompatible_versions_reject_the_exchange() {
             "{versions:?}"
         );
     }
-    let mut bench = Bench::quiet();
+    let mut bench = TestNode::quiet();
     let mut node = push_node(2, 1, D);
     node.versions = Versions([1, 5, 0, 0, 0, 0]);
     let refused = bench
@@ -300,11 +300,11 @@ fn incompatible_versions_reject_the_exchange() {
 
 #[test]
 fn stale_announcement_is_answered_at_a_limited_rate() {
-    let mut bench = Bench::with(|config| config.eager_bytes_per_interval = 0);
+    let mut bench = TestNode::with(|config| config.eager_bytes_per_interval = 0);
     bench.fill(2);
     bench.receive(&dead("n2", 4, "n9"));
     bench.transmits();
-    let directly = |bench: &mut Bench| {
+    let directly = |bench: &mut TestNode| {
         let accusation = (address(2), vec![suspect("n2", 4, "us")]);
         let sent = bench.transmits();
         sent.iter().filter(|sent| **sent == accusation).count()

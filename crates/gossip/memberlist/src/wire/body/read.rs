@@ -69,15 +69,15 @@ pub(in crate::wire) fn decode_nack(input: &[u8]) -> Result<Nack> {
 }
 
 /// Decodes suspect or dead, as named by `structure`.
-pub(in crate::wire) fn decode_accusation<'a>(
+pub(in crate::wire) fn decode_failure_report<'a>(
     structure: &'static str,
     input: &'a [u8],
     filter: &ClusterFilter,
-) -> Result<Accusation<&'a str>> {
+) -> Result<FailureReport<&'a str>> {
     let keys = ["ClusterName", "From", "Incarnation", "Node"];
     let [cluster, from, incarnation, node] = fields(structure, input, keys)?;
     cluster.check_cluster(filter)?;
-    Ok(Accusation {
+    Ok(FailureReport {
         incarnation: incarnation.integer()?,
         node: node.name()?,
         from: from.name_or_empty()?,

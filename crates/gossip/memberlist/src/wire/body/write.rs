@@ -3,7 +3,9 @@
 
 use super::{
     super::{
-        message::{Accusation, Ack, Alive, IndirectPing, Nack, NodeState, Ping, PushNode, Source},
+        message::{
+            Ack, Alive, FailureReport, IndirectPing, Nack, NodeState, Ping, PushNode, Source,
+        },
         msgpack::Writer,
     },
     PushPullHeader,
@@ -64,10 +66,10 @@ pub(in crate::wire) fn encode_nack(out: &mut Vec<u8>, nack: &Nack) {
     Writer(out).map(1).unsigned("SeqNo", nack.seq_no.into());
 }
 
-pub(in crate::wire) fn encode_accusation<Name: AsRef<str>>(
+pub(in crate::wire) fn encode_failure_report<Name: AsRef<str>>(
     out: &mut Vec<u8>,
     cluster_name: &str,
-    accusation: &Accusation<Name>,
+    accusation: &FailureReport<Name>,
 ) {
     let incarnation = accusation.incarnation;
     let (node, from) = (accusation.node.as_ref(), accusation.from.as_ref());

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::{Accusation, Ack, Alive, IndirectPing, Message, Ping, Source};
+use super::{Ack, Alive, FailureReport, IndirectPing, Message, Ping, Source};
 
 /// A message that owns no data.
 pub type MessageRef<'a> = Message<&'a str, &'a [u8]>;
@@ -66,9 +66,9 @@ impl Ack<&[u8]> {
     }
 }
 
-impl Accusation<&str> {
-    pub(crate) fn into_owned(self) -> Accusation {
-        Accusation {
+impl FailureReport<&str> {
+    pub(crate) fn into_owned(self) -> FailureReport {
+        FailureReport {
             incarnation: self.incarnation,
             node: self.node.to_owned(),
             from: self.from.to_owned(),

@@ -3,23 +3,23 @@
 use catalog::{HomeReason, Homes};
 use cluster_state::{
     data_homes::{
-        Action, Agreement, Decision, Exchange, Observation, PeerQuestion, Table,
+        Action, HomeDecision, HomeSync, HomesContext, HomesQuery, HomesTable, TableExchange,
         homes_file::{self, StoredHomes},
     },
-    peer_query::Question as _,
+    peer_query::PeerQuery as _,
 };
 use memberlist::{Member, sim::HostId};
 use rand::RngExt as _;
 use sys::files::state_file::StateDirectory;
 
-use super::{DATABASE, FILES, STEP, World};
-use crate::formation::name;
+use super::{DATABASE, FILES, LockSimulation, STEP};
+use crate::simulated_cluster::name;
 
 pub(super) struct HostHomes {
     file: StoredHomes,
-    pub(super) table: Table,
+    pub(super) table: HomesTable,
     /// `None` until the agent has joined.
-    agreement: Option<Agreement>,
+    agreement: Option<HomeSync>,
     /// Whether the first sync round, which routing waits for, has finished.
     pub(super) has_compared: bool,
     /// The table as of the last decision that the host reported as stored.
@@ -30,7 +30,7 @@ impl HostHomes {
     pub(super) fn new(id: HostId) -> Self {
         let file = homes_file::load(&StateDirectory::default(), &name(id), [0; 4].into());
         Self {
-            table: Table::new(file.clone()),
+            table: HomesTable::new(file.clone()),
             file,
             agreement: None,
             has_compared: false,
@@ -39,7 +39,7 @@ impl HostHomes {
     }
 
     fn store(&mut self) {
-        if let Some(current) = self.table.unstored(&self.file, None) {
+        if let Some(current) = self.table.pending_write(&self.file, None) {
             self.file = current;
         }
     }
@@ -61,16 +61,16 @@ fn includes(table: &Homes, part: &Homes) -> bool {
     merged.digest() == table.digest()
 }
 
-impl World {
+impl LockSimulation {
     pub(super) fn start_homes(&mut self, id: HostId) {
         let own = &mut self.homes[id];
-        own.table = Table::new(own.file.clone());
+        own.table = HomesTable::new(own.file.clone());
         own.agreement = None;
         own.has_compared = false;
     }
 
-    fn observe_homes(&self, id: HostId) -> Observation {
-        Observation {
+    fn observe_homes(&self, id: HostId) -> HomesContext {
+        HomesContext {
             view: self.agent(id).view.clone(),
             members: self.agent(id).members.clone(),
             address: Some(self.machines.network.addr(id).ip()),
@@ -87,7 +87,7 @@ impl World {
             return;
         }
         let (seen, own) = (self.observe_homes(id), &mut self.homes[id]);
-        let first = || Agreement::new(self.rng.random(), seen.now.monotonic);
+        let first = || HomeSync::new(self.rng.random(), seen.now.monotonic);
         let agreement = own.agreement.get_or_insert_with(first);
         if let Some(exchange) = agreement.handle_timeout(&own.table, &seen) {
             self.count("rounds");
@@ -99,17 +99,18 @@ impl World {
 
     pub(super) fn decide_home(&mut self, id: HostId) {
         let host = name(self.rng.random_range(self.hosts()));
-        let decision = Decision {
+        let decision = HomeDecision {
             service: FILES.to_owned(),
             host: self.rng.random_bool(0.9).then_some(host),
             reason: HomeReason::Command,
             client: None,
         };
-        let exchange = Exchange::deciding(decision, &self.homes[id].table, &self.observe_homes(id));
+        let exchange =
+            TableExchange::with_decision(decision, &self.homes[id].table, &self.observe_homes(id));
         self.exchange(id, exchange, Purpose::Decision);
     }
 
-    fn exchange(&mut self, id: HostId, mut exchange: Exchange, purpose: Purpose) {
+    fn exchange(&mut self, id: HostId, mut exchange: TableExchange, purpose: Purpose) {
         let latency = self.latency();
         match exchange.poll() {
             Action::Ask(members, question) => self.agent_after(id, latency, move |world| {
@@ -130,8 +131,8 @@ impl World {
         &mut self,
         id: HostId,
         members: Vec<Member>,
-        question: &PeerQuestion,
-        mut exchange: Exchange,
+        question: &HomesQuery,
+        mut exchange: TableExchange,
         purpose: Purpose,
     ) {
         let (mut results, mut delay) = (Vec::new(), self.latency());
@@ -139,17 +140,17 @@ impl World {
             let peer = self.machines.network.host_at(member.addr).unwrap();
             let answer = self.arrives(id, peer).then(|| {
                 let seen = self.observe_homes(peer);
-                self.homes[peer].table.handle_question(question, &seen)
+                self.homes[peer].table.handle_query(question, &seen)
             });
             let answer = answer.filter(|_| self.arrives(peer, id));
             if answer.is_none() {
-                delay = PeerQuestion::TIMEOUT;
+                delay = HomesQuery::TIMEOUT;
             }
             results.push((member, answer));
         }
         self.agent_after(id, delay, move |world| {
             let seen = world.observe_homes(id);
-            exchange.handle_answers(results, &mut world.homes[id].table, &seen);
+            exchange.handle_responses(results, &mut world.homes[id].table, &seen);
             world.exchange(id, exchange, purpose);
         });
     }

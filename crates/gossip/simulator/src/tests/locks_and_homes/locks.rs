@@ -8,19 +8,19 @@ use std::{
 
 use cluster_state::{
     locks::{
-        LockAnswer, LockQuestion, Observation, Outcome, Request, Table,
-        granting::{self, Granting},
-        holding::{self, Holding},
+        GrantTable, GrantorRequest, GrantorResponse, HolderRequest, LockContext, LockOutcome,
+        granting::{self, GrantorMachine},
+        holding::{self, HolderMachine},
     },
-    peer_query::Question as _,
+    peer_query::PeerQuery as _,
 };
 use discovery::docker::jobs::{Job, Jobs};
 use memberlist::sim::HostId;
 use rand::RngExt as _;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
-use super::{DATABASE, Outage, SECOND, STEP, World, pick};
-use crate::formation::name;
+use super::{DATABASE, LockSimulation, Outage, SECOND, STEP, pick};
+use crate::simulated_cluster::name;
 
 /// The jobs, each with the data on which it depends.
 const JOBS: [(&str, Option<&str>); 2] = [("shop/migrate", Some(DATABASE)), ("shop/assets", None)];
@@ -31,8 +31,8 @@ const LOCK_LASTS: Duration = Duration::from_secs(30);
 pub(super) struct HostLocks {
     /// Empty before the first write.
     file: Vec<u8>,
-    granting: Option<Granting>,
-    holding: Option<Holding>,
+    granting: Option<GrantorMachine>,
+    holding: Option<HolderMachine>,
     runs: [Run; JOBS.len()],
 }
 
@@ -55,7 +55,7 @@ enum Stage {
     #[default]
     Idle,
     WaitsUntil(Instant),
-    Asks(oneshot::Receiver<Outcome>),
+    Asks(oneshot::Receiver<LockOutcome>),
     StartsAt(Instant),
     RunsUntil(Instant),
 }
@@ -81,19 +81,19 @@ fn dependencies(job: usize) -> Vec<String> {
     JOBS[job].1.into_iter().map(str::to_owned).collect()
 }
 
-impl World {
+impl LockSimulation {
     pub(super) fn start_locks(&mut self, id: HostId) {
         let (seen, own) = (self.observe_locks(id), &mut self.locks[id]);
         let table = serde_json::from_slice(&own.file).unwrap_or_default();
-        own.granting = Some(Granting::new(table, seen.now));
-        own.holding = Some(Holding::new(&seen));
+        own.granting = Some(GrantorMachine::new(table, seen.now));
+        own.holding = Some(HolderMachine::new(&seen));
         for run in &mut own.runs {
             run.starts = 0;
         }
-        self.hold(id, Holding::handle_jobs);
+        self.hold(id, HolderMachine::handle_jobs);
     }
 
-    fn observe_locks(&self, id: HostId) -> Observation {
+    fn observe_locks(&self, id: HostId) -> LockContext {
         let mut jobs = Jobs {
             is_current: true,
             ..Jobs::default()
@@ -107,7 +107,7 @@ impl World {
             jobs.by_name.insert(JOBS[job].0.to_owned(), containers);
             jobs.existing.insert(JOBS[job].0.to_owned());
         }
-        Observation {
+        LockContext {
             view: self.agent(id).view.clone(),
             members: self.agent(id).members.clone(),
             address: self.machines.network.addr(id),
@@ -127,20 +127,20 @@ impl World {
             .poll_timeout()
             .is_some_and(|due| due <= now)
         {
-            self.hold(id, Holding::handle_timeout);
+            self.hold(id, HolderMachine::handle_timeout);
         }
     }
 
-    fn holding(&mut self, id: HostId) -> &mut Holding {
+    fn holding(&mut self, id: HostId) -> &mut HolderMachine {
         self.locks[id].holding.as_mut().unwrap()
     }
 
-    fn granting(&mut self, id: HostId) -> &mut Granting {
+    fn granting(&mut self, id: HostId) -> &mut GrantorMachine {
         self.locks[id].granting.as_mut().unwrap()
     }
 
     /// Gives an input to the holding side of a host, if its agent runs.
-    fn hold(&mut self, id: HostId, input: impl FnOnce(&mut Holding, &Observation)) {
+    fn hold(&mut self, id: HostId, input: impl FnOnce(&mut HolderMachine, &LockContext)) {
         if self.agents[id].is_err() {
             return;
         }
@@ -154,7 +154,7 @@ impl World {
     }
 
     /// Gives an input to the granting side of a host.
-    fn grant<T>(&mut self, id: HostId, input: impl FnOnce(&mut Granting) -> T) -> T {
+    fn grant<T>(&mut self, id: HostId, input: impl FnOnce(&mut GrantorMachine) -> T) -> T {
         let result = input(self.granting(id));
         while let Some(action) = self.granting(id).poll() {
             match action {
@@ -176,7 +176,7 @@ impl World {
         result
     }
 
-    fn ask_grantor(&mut self, id: HostId, grantor: String, question: LockQuestion) {
+    fn ask_grantor(&mut self, id: HostId, grantor: String, question: GrantorRequest) {
         let peer = self.hosts().find(|peer| name(*peer) == grantor).unwrap();
         let is_member = peer == id
             || self
@@ -185,10 +185,10 @@ impl World {
                 .iter()
                 .any(|member| member.name == grantor);
         let sent = question.clone();
-        let reply = self.for_agent(id, move |world, answer: Option<LockAnswer>| {
+        let reply = self.for_agent(id, move |world, answer: Option<GrantorResponse>| {
             let answer = answer.ok_or_else(|| "does not answer".to_owned());
             world.hold(id, |holding, seen| {
-                holding.handle_answer(&grantor, &question, answer, seen);
+                holding.handle_response(&grantor, &question, answer, seen);
             });
         });
         if !is_member {
@@ -201,19 +201,24 @@ impl World {
             let delay = if answer.is_some() {
                 world.latency()
             } else {
-                LockQuestion::TIMEOUT - latency
+                GrantorRequest::TIMEOUT - latency
             };
             world.after(delay, |world| reply(world, answer));
         });
     }
 
-    fn deliver(&mut self, from: HostId, to: HostId, question: &LockQuestion) -> Option<LockAnswer> {
+    fn deliver(
+        &mut self,
+        from: HostId,
+        to: HostId,
+        question: &GrantorRequest,
+    ) -> Option<GrantorResponse> {
         if !self.arrives(from, to) {
             return None;
         }
         let now = self.now();
-        let answer = self.grant(to, |granting| granting.handle_question(question, now))?;
-        if let LockQuestion::Lock { job, host, .. } = question
+        let answer = self.grant(to, |granting| granting.handle_request(question, now))?;
+        if let GrantorRequest::Lock { job, host, .. } = question
             && answer.holder.as_ref() == Some(host)
         {
             let job = JOBS.iter().position(|(name, _)| name == job).unwrap();
@@ -270,7 +275,7 @@ impl World {
                     starts: run.starts,
                     ..Run::default()
                 };
-                let request = Request::Job {
+                let request = HolderRequest::Job {
                     job: JOBS[job].0.to_owned(),
                     dependencies: dependencies(job),
                     outcome_tx,
@@ -279,16 +284,16 @@ impl World {
             }
             Stage::Asks(outcome_rx) => match outcome_rx.try_recv() {
                 Err(TryRecvError::Empty) => {}
-                Ok(Outcome::Granted(_)) => {
+                Ok(LockOutcome::Granted(_)) => {
                     run.stage = Stage::StartsAt(now + SECOND);
                     self.record("grants", (id, JOBS[job].0));
-                    self.judge_overlaps(id, job);
+                    self.check_overlaps(id, job);
                 }
-                Ok(Outcome::Held(_)) => {
+                Ok(LockOutcome::Held(_)) => {
                     run.stage = Stage::WaitsUntil(now + SECOND);
                     self.count("refusals");
                 }
-                Ok(Outcome::Failed(_)) | Err(TryRecvError::Closed) => {
+                Ok(LockOutcome::Failed(_)) | Err(TryRecvError::Closed) => {
                     run.stage = Stage::WaitsUntil(now + SECOND);
                 }
             },
@@ -301,18 +306,18 @@ impl World {
                 };
                 run.stage = Stage::RunsUntil(now + seconds * SECOND);
                 run.starts += 1;
-                self.hold(id, Holding::handle_jobs);
+                self.hold(id, HolderMachine::handle_jobs);
             }
             Stage::RunsUntil(end) if *end <= now => {
                 run.stage = Stage::Idle;
-                self.hold(id, Holding::handle_jobs);
+                self.hold(id, HolderMachine::handle_jobs);
             }
             _ => {}
         }
     }
 
     /// Fails if another host has the lock that this one has just got, unless the manual names the case.
-    fn judge_overlaps(&mut self, id: HostId, job: usize) {
+    fn check_overlaps(&mut self, id: HostId, job: usize) {
         let ((name, data), now) = (JOBS[job], self.now());
         let has_ended = |grant: &Grant| grant.was_cut_off && grant.at + LOCK_LASTS <= now;
         for other in self.hosts().filter(|other| *other != id) {
@@ -344,7 +349,7 @@ impl World {
     }
 
     pub(super) fn locks_are_free(&self) -> bool {
-        let no_locks = sys::json::encode(&Table::default());
+        let no_locks = sys::json::encode(&GrantTable::default());
         self.locks.iter().all(|own| {
             let is_idle = own.runs.iter().all(|run| matches!(run.stage, Stage::Idle));
             is_idle && (own.file.is_empty() || own.file == no_locks)
@@ -355,7 +360,7 @@ impl World {
 /// Agents that never run at the same time are like the sides of a partition.
 #[test]
 fn job_without_data_overlaps_if_no_running_agent_knows_its_lock() {
-    let mut world = World::new(1);
+    let mut world = LockSimulation::new(1);
     for id in world.hosts() {
         world.stop(id, Outage::Crash);
     }

@@ -16,14 +16,14 @@ use std::{
     net::{IpAddr, Ipv4Addr},
 };
 
-use catalog::{Access, Port, Protocol, Service};
+use catalog::{Port, PortAccess, Protocol, Service};
 use docker::{Container, HostAddress, PublishedPort, without_brackets};
 
 use super::{
-    HOST_NETWORK, MappingContext, NETWORK, SERVICE_PORT, container_port, follows_networks, ignored,
-    is_unpublished, remedy,
+    HOST_NETWORK, MappingContext, NETWORK, SERVICE_PORT, container_port, has_network_label,
+    ignored_label, is_unpublished, remedy,
 };
-use crate::{Remark, binding::Binding, docker::project};
+use crate::{Diagnostic, binding::Binding, docker::project};
 
 /// Maximum number of a container's own addresses that its check may use.
 const ADDRESSES_MAX: usize = 4;
@@ -44,16 +44,16 @@ pub(super) struct Ports {
 pub(super) fn ports(
     container: &Container,
     advertise_ip: IpAddr,
-    warnings: &mut Vec<Remark>,
+    warnings: &mut Vec<Diagnostic>,
 ) -> Ports {
     let mut ports = Ports::default();
     if let Some(network) = container.label(NETWORK) {
-        match own_address(container, network, advertise_ip) {
+        match address_in_network(container, network, advertise_ip) {
             Some(ip) => {
-                ports.add_own(container, &ip);
+                ports.add_container_ports(container, &ip);
                 return ports.sorted();
             }
-            None => warnings.push(no_network(container, network)),
+            None => warnings.push(unknown_network_diagnostic(container, network)),
         }
     }
     ports.add_published(container, advertise_ip, warnings);
@@ -79,7 +79,7 @@ fn unpublished_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
         let Some(port) = port.filter(|port| {
             service_port(container, *port) != 0
                 && is_unpublished(container, *port)
-                && remedy::unpublished(container, *port, value).is_none()
+                && remedy::diagnose_unpublished(container, *port, value).is_none()
         }) else {
             continue;
         };
@@ -96,14 +96,14 @@ fn unpublished_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
 
 /// Returns the container with those `inspected` ports added that may be private ports. Docker's
 /// listing omits all ports of a container on an internal network or in another container's network.
-pub(in crate::docker) fn with_unlisted(
+pub(in crate::docker) fn with_unlisted_ports(
     container: &Container,
     inspected: &[PublishedPort],
 ) -> Container {
     let is_labelled = |port: &PublishedPort| {
         container.port_label(port.private()).is_some() && port.public().is_none()
     };
-    container.exposing(
+    container.with_exposed(
         inspected
             .iter()
             .filter(|port| project::has_named_ports(container) || is_labelled(port)),
@@ -133,7 +133,7 @@ pub(in crate::docker) fn unpublishable_ports(
     };
     let lacks_family =
         container.addresses().next().is_some() && !container.addresses().any(is_of_family);
-    if follows_networks(container) || !(lacks_family || container.ports().iter().any(is_routed)) {
+    if has_network_label(container) || !(lacks_family || container.ports().iter().any(is_routed)) {
         return Vec::new();
     }
     let published = container
@@ -154,8 +154,8 @@ impl Ports {
         let ip = context.private_ip.or_else(|| container.addresses().next());
         let ip = ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         let access = match context.has_gossip_key {
-            true => Access::Tunnel,
-            false => Access::Local,
+            true => PortAccess::Tunnel,
+            false => PortAccess::Local,
         };
         let labelled = unpublished_ports(container).into_iter();
         let labelled =
@@ -187,7 +187,7 @@ impl Ports {
             let is_host_only = self.announced.iter().filter(is_same).all(is_loopback);
             if port.service_port != 0 && is_host_only {
                 self.announce(Port {
-                    access: Access::Tunnel,
+                    access: PortAccess::Tunnel,
                     ..port
                 });
             }
@@ -198,7 +198,7 @@ impl Ports {
         &mut self,
         container: &Container,
         advertise_ip: IpAddr,
-        warnings: &mut Vec<Remark>,
+        warnings: &mut Vec<Diagnostic>,
     ) {
         for listed in container.ports() {
             let (Some(port), Some(protocol)) = (listed.public(), Protocol::parse(listed.kind()))
@@ -219,7 +219,11 @@ impl Ports {
             }
             let Some(ip) = announced_ip(listed, advertise_ip) else {
                 if service_port != 0 && !is_announced(container, listed, advertise_ip) {
-                    warnings.push(remedy::other_family(container, listed, advertise_ip));
+                    warnings.push(remedy::diagnose_other_family(
+                        container,
+                        listed,
+                        advertise_ip,
+                    ));
                 }
                 continue;
             };
@@ -228,14 +232,14 @@ impl Ports {
                 port,
                 service_port,
                 ip,
-                access: Access::Public,
+                access: PortAccess::Public,
                 claim_state: catalog::ClaimState::Holding,
             });
         }
     }
 
     /// Adds the exposed and the labelled ports, at the container's own address.
-    fn add_own(&mut self, container: &Container, ip: &str) {
+    fn add_container_ports(&mut self, container: &Container, ip: &str) {
         let exposed = container.ports().iter().filter_map(|listed| {
             let protocol = Protocol::parse(listed.kind())?;
             (listed.private() != 0).then(|| (protocol, listed.private()))
@@ -265,7 +269,7 @@ impl Ports {
                 port,
                 service_port: service_port(container, port),
                 ip: ip.to_owned(),
-                access: Access::Public,
+                access: PortAccess::Public,
                 claim_state: catalog::ClaimState::Holding,
             });
         }
@@ -328,7 +332,11 @@ fn container_ips(container: &Container, host: HostAddress, advertise_ip: IpAddr)
 
 /// Returns the container's address in `network`. With host networking, that is the advertise
 /// address.
-fn own_address(container: &Container, network: &str, advertise_ip: IpAddr) -> Option<String> {
+fn address_in_network(
+    container: &Container,
+    network: &str,
+    advertise_ip: IpAddr,
+) -> Option<String> {
     let mut networks = container.networks();
     let (_, address) = networks.find(|(name, _)| *name == network)?;
     match address {
@@ -337,7 +345,7 @@ fn own_address(container: &Container, network: &str, advertise_ip: IpAddr) -> Op
     }
 }
 
-fn no_network(container: &Container, wanted: &str) -> Remark {
+fn unknown_network_diagnostic(container: &Container, wanted: &str) -> Diagnostic {
     let names: Vec<_> = container.networks().map(|(name, _)| name).collect();
     let names = if names.is_empty() {
         "none".to_owned()
@@ -347,7 +355,7 @@ fn no_network(container: &Container, wanted: &str) -> Remark {
     let reason = format!(
         "has no effect: the container has no address in a network of that name; its networks: {names}"
     );
-    ignored(NETWORK, wanted, &reason)
+    ignored_label(NETWORK, wanted, &reason)
 }
 
 /// The ServicePort in the label of a container port; 0 without a usable one.

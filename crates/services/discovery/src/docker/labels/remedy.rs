@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use catalog::Protocol;
 use docker::{Container, PublishedPort};
 
-use problem::shell_word;
+use problem::shell_quote;
 
 use super::{
-    HOST_NETWORK, MappingContext, NETWORK, NO_NETWORK, SERVICE_PORT, container_port, ignored,
+    HOST_NETWORK, MappingContext, NETWORK, NO_NETWORK, SERVICE_PORT, container_port, ignored_label,
     is_unpublished,
 };
-use crate::{Edit, Remark};
+use crate::{ContainerEdit, Diagnostic};
 
 /// Maximum number of container ports in a remedy.
 const PORTS_MAX: usize = 4;
@@ -20,26 +20,25 @@ const PORTS_MAX: usize = 4;
 const SPARE_PORTS: u16 = 20_000;
 
 /// Returns at most one diagnostic for each `ServicePort_` label of the container.
-pub(super) fn port_labels(
+pub(super) fn diagnose_port_labels(
     container: &Container,
     context: MappingContext<'_>,
-) -> impl Iterator<Item = Remark> {
+) -> impl Iterator<Item = Diagnostic> {
     container.labels().filter_map(move |(label, value)| {
         let suffix = label.strip_prefix(SERVICE_PORT)?;
         let Some(port) = container_port(suffix) else {
             let text = format!(
                 "label {label} has no effect: {suffix:?} is not a container port from 1 to 65535"
             );
-            let remark = Remark::new(text).remove(label);
-            let meant = number_in(suffix).or_else(|| unlabelled_ports(container).first().copied());
-            return Some(
-                meant
-                    .iter()
-                    .fold(remark, |remark, port| remark.set(&label_of(*port), value)),
-            );
+            let remark = Diagnostic::new(text).remove_label(label);
+            let meant =
+                leading_port(suffix).or_else(|| unlabelled_ports(container).first().copied());
+            return Some(meant.iter().fold(remark, |remark, port| {
+                remark.set_label(&port_label_name(*port), value)
+            }));
         };
         if is_unpublished(container, port)
-            && let Some(remark) = unpublished(container, port, value)
+            && let Some(remark) = diagnose_unpublished(container, port, value)
         {
             return Some(remark);
         }
@@ -50,20 +49,20 @@ pub(super) fn port_labels(
             Ok(_) => return None,
             Err(_) => (
                 "is not a port from 0 to 65535 and is ignored",
-                number_in(value),
+                leading_port(value),
             ),
         };
         let meant = meant.unwrap_or_else(|| spare_port(context.naming.name(container), port));
-        Some(ignored(label, value, reason).set(label, meant))
+        Some(ignored_label(label, value, reason).set_label(label, meant))
     })
 }
 
-fn label_of(port: u16) -> String {
+fn port_label_name(port: u16) -> String {
     format!("{SERVICE_PORT}{port}")
 }
 
 /// The port at the start of a text such as `80/tcp`.
-fn number_in(text: &str) -> Option<u16> {
+fn leading_port(text: &str) -> Option<u16> {
     let digits = text.split(|char: char| !char.is_ascii_digit()).next()?;
     digits.parse().ok().filter(|port| *port != 0)
 }
@@ -79,17 +78,21 @@ pub(super) fn spare_port(service: &str, port: u16) -> u16 {
 /// A label for a port that is not exposed counts as an error if it appears to be meant for another
 /// port. It then claims no ServicePort, as that could belong to a working service. `--expose`
 /// overrides this.
-pub(super) fn unpublished(container: &Container, port: u16, value: &str) -> Option<Remark> {
-    let label = label_of(port);
+pub(super) fn diagnose_unpublished(
+    container: &Container,
+    port: u16,
+    value: &str,
+) -> Option<Diagnostic> {
+    let label = port_label_name(port);
     let remark = |state: &str, hint: &str| {
-        Remark::new(format!(
+        Diagnostic::new(format!(
             "label {label} has no effect: container port {port} is not {state}; {hint}"
         ))
     };
     let is_in = |network| container.networks().any(|(name, _)| name == network);
     if is_in(HOST_NETWORK) {
         let remark = remark("published", "the container shares the host's network");
-        return Some(remark.set(NETWORK, HOST_NETWORK));
+        return Some(remark.set_label(NETWORK, HOST_NETWORK));
     } else if is_in(NO_NETWORK) {
         return Some(remark("published", "the container has no network"));
     }
@@ -100,8 +103,8 @@ pub(super) fn unpublished(container: &Container, port: u16, value: &str) -> Opti
     }
     let open = unlabelled_ports(container);
     let moved = |hint: String, to, value: &str| {
-        let remark = remark("exposed", &hint).remove(&label);
-        Some(remark.set(&label_of(to), value))
+        let remark = remark("exposed", &hint).remove_label(&label);
+        Some(remark.set_label(&port_label_name(to), value))
     };
     let expose = format!("add --expose {port}");
     if let Some(inner) = value.parse().ok().filter(|inner| open.contains(inner)) {
@@ -113,7 +116,7 @@ pub(super) fn unpublished(container: &Container, port: u16, value: &str) -> Opti
     {
         let hint = format!(
             "{port} is the port on the host, but the label needs the port in the container: {}",
-            label_of(listed.private())
+            port_label_name(listed.private())
         );
         moved(hint, listed.private(), value)
     } else if let [only] = open[..]
@@ -128,24 +131,24 @@ pub(super) fn unpublished(container: &Container, port: u16, value: &str) -> Opti
 
 /// Builds the diagnostic for a port that is only published for the other IP family. Such a port is
 /// not announced: on the advertise address, its number may belong to another container.
-pub(super) fn other_family(
+pub(super) fn diagnose_other_family(
     container: &Container,
     listed: &PublishedPort,
     advertise_ip: IpAddr,
-) -> Remark {
+) -> Diagnostic {
     let (port, public) = (listed.private(), listed.public().unwrap_or_default());
     let (wrong, right) = match advertise_ip.to_canonical() {
         IpAddr::V4(_) => ("[::]", "0.0.0.0"),
         IpAddr::V6(_) => ("0.0.0.0", "[::]"),
     };
     let remark = |hint: String| {
-        Remark::new(format!(
+        Diagnostic::new(format!(
             "label {SERVICE_PORT}{port} has no reachable port: container port {port} is published at {wrong}:{public}, \
          which is not open at {advertise_ip}, this host's address; {hint}"
         ))
     };
-    let option = format!("{right}::{port}{}", suffix(listed));
-    let publication = format!("-p {}", shell_word(&option));
+    let option = format!("{right}::{port}{}", protocol_suffix(listed));
+    let publication = format!("-p {}", shell_quote(&option));
     if container.network_owner().is_some() {
         remark(format!(
             "start the container that owns the network with {publication}, too"
@@ -154,12 +157,12 @@ pub(super) fn other_family(
         remark(format!(
             "publish it at that address too, with {publication}"
         ))
-        .edit(Edit::Publish(port, option))
+        .edit(ContainerEdit::Publish(port, option))
     }
 }
 
 /// Returns the protocol suffix of the port's `-p` option.
-fn suffix(listed: &PublishedPort) -> &'static str {
+fn protocol_suffix(listed: &PublishedPort) -> &'static str {
     if listed.kind() == "udp" { "/udp" } else { "" }
 }
 

@@ -1,6 +1,6 @@
 //! Tests of the mapping from labels to instances, one container at a time.
 
-use catalog::Access;
+use catalog::PortAccess;
 use expect_test::expect;
 use serde_json::{Value, json};
 
@@ -26,7 +26,7 @@ fn describe(container: &Value) -> String {
     let mut lines = format!("{} {:?} {}\n", service.id, service.name, service.proxy_mode);
     for port in service.port_list() {
         let (ip, kind, service_port) = (&port.ip, &port.kind, port.service_port);
-        let is_private = port.access == Access::Tunnel;
+        let is_private = port.access == PortAccess::Tunnel;
         let private = if is_private { " private" } else { "" };
         lines += &format!("{ip}:{}/{kind} <- {service_port}{private}\n", port.port);
     }
@@ -56,7 +56,7 @@ fn maps_all_record_fields() {
             proxy_mode: "http".into(),
             weight: None,
             locality: None,
-            traits: catalog::Traits::default(),
+            traits: catalog::Tags::default(),
             status: Status::Unknown,
         }
     );

@@ -15,19 +15,19 @@ pub(super) fn suggest_label(
     if label.chars().count() > CHARS_MAX || right.clone().any(|name| name == label) {
         return None;
     }
-    let plain = suggest::plain(label);
+    let plain = suggest::normalize(label);
     let letters = plain.trim_end_matches(|char: char| char.is_ascii_digit());
-    if is_typo(letters, &suggest::plain(SERVICE_PORT)) {
-        return Some(service_port(&plain[letters.len()..], ports));
+    if is_typo(letters, &suggest::normalize(SERVICE_PORT)) {
+        return Some(suggest_port_label(&plain[letters.len()..], ports));
     }
     right
-        .find(|name| is_typo(&plain, &suggest::plain(name)))
+        .find(|name| is_typo(&plain, &suggest::normalize(name)))
         .map(str::to_owned)
 }
 
 /// The `ServicePort_` label for the given number, or for the container's ports if the number is
 /// none of them.
-fn service_port(digits: &str, ports: &[u16]) -> String {
+fn suggest_port_label(digits: &str, ports: &[u16]) -> String {
     let is_port = ports.iter().any(|port| port.to_string() == digits);
     if is_port || (ports.is_empty() && !digits.is_empty()) {
         return format!("{SERVICE_PORT}{digits}");

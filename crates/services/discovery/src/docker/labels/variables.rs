@@ -10,7 +10,7 @@ use super::{
     CHECK_ARGS, CHECK_KIND, DISCOVER, LISTENER, NETWORK, PROXY_MODE, SERVICE_PORT, container_port,
     excerpt, is_public, is_unlabelled, remedy,
 };
-use crate::{Remark, docker::Naming};
+use crate::{Diagnostic, docker::Naming};
 
 const NAME: &str = "ServiceName";
 /// Registrator's variables are `SERVICE_NAME`, `SERVICE_80_NAME`, `SERVICE_TAGS`, `SERVICE_CHECK_HTTP` and so on.
@@ -29,8 +29,9 @@ pub(in crate::docker) type Variables = Vec<(String, String)>;
 pub(in crate::docker) fn select(environment: &[String]) -> Variables {
     let variables = environment.iter().filter_map(|variable| {
         let (name, value) = variable.split_once('=')?;
-        let value = if is_hint(name) { "" } else { value };
-        (is_hint(name) || is_like_label(name)).then(|| (name.to_owned(), value.to_owned()))
+        let value = if is_registrator_hint(name) { "" } else { value };
+        (is_registrator_hint(name) || is_like_label(name))
+            .then(|| (name.to_owned(), value.to_owned()))
     });
     variables.take(VARIABLES_MAX).collect()
 }
@@ -40,7 +41,7 @@ fn is_like_label(name: &str) -> bool {
 }
 
 /// Whether a variable shows that `SERVICE_NAME` is meant for Registrator.
-fn is_hint(name: &str) -> bool {
+fn is_registrator_hint(name: &str) -> bool {
     name == REGISTRATOR_TAGS || name.starts_with(REGISTRATOR_CHECK)
 }
 
@@ -51,16 +52,20 @@ fn registrator_port(name: &str) -> Option<u16> {
 
 /// Returns a diagnostic if these variables were meant as labels. The fix sets the equivalent
 /// labels.
-pub(in crate::docker) fn mistake(
+pub(in crate::docker) fn diagnose(
     container: &Container,
     variables: &Variables,
     naming: &Naming,
-) -> Option<Remark> {
-    of_our_names(container, variables, naming)
-        .or_else(|| of_registrator(container, variables, naming))
+) -> Option<Diagnostic> {
+    diagnose_sidecar_variables(container, variables, naming)
+        .or_else(|| diagnose_registrator_variables(container, variables, naming))
 }
 
-fn of_our_names(container: &Container, variables: &Variables, naming: &Naming) -> Option<Remark> {
+fn diagnose_sidecar_variables(
+    container: &Container,
+    variables: &Variables,
+    naming: &Naming,
+) -> Option<Diagnostic> {
     let unlabelled = variables.iter().filter_map(|(name, value)| {
         let label = match name.as_str() {
             NAME => naming.label()?,
@@ -85,19 +90,25 @@ fn of_our_names(container: &Container, variables: &Variables, naming: &Naming) -
     let texts = unlabelled
         .iter()
         .map(|(name, _, value)| format!("{name}={}", excerpt(value)));
-    let remark = Remark::new(format!(
+    let remark = Diagnostic::new(format!(
         "variables (-e) have no effect, the agent reads labels (-l): {}",
         Vec::from_iter(texts).join(" ")
     ));
     let labels = unlabelled.iter();
-    Some(labels.fold(remark, |remark, (_, label, value)| remark.set(label, value)))
+    Some(labels.fold(remark, |remark, (_, label, value)| {
+        remark.set_label(label, value)
+    }))
 }
 
-fn of_registrator(container: &Container, variables: &Variables, naming: &Naming) -> Option<Remark> {
+fn diagnose_registrator_variables(
+    container: &Container,
+    variables: &Variables,
+    naming: &Naming,
+) -> Option<Diagnostic> {
     let of_port = variables
         .iter()
         .find_map(|(name, value)| Some((name, value, Some(registrator_port(name)?))));
-    let has_hint = variables.iter().any(|(name, _)| is_hint(name));
+    let has_hint = variables.iter().any(|(name, _)| is_registrator_hint(name));
     let of_container = variables
         .iter()
         .find(|(name, _)| has_hint && name == REGISTRATOR_NAME);
@@ -107,15 +118,15 @@ fn of_registrator(container: &Container, variables: &Variables, naming: &Naming)
     if !is_unlabelled(container, naming) {
         return None;
     }
-    let mut remark = Remark::new(format!(
+    let mut remark = Diagnostic::new(format!(
         "Registrator's variable {name}={} has no effect, the agent reads labels (-l); {DISCOVER}=false hides a container",
         excerpt(service)
     ));
     if let Some(label) = naming.label() {
-        remark = remark.set(label, service);
+        remark = remark.set_label(label, service);
     }
     if let Some(port) = port {
-        remark = remark.set(
+        remark = remark.set_label(
             &format!("{SERVICE_PORT}{port}"),
             remedy::spare_port(service, port),
         );
@@ -128,7 +139,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::{Edit, docker::fixtures::parse};
+    use crate::{ContainerEdit, docker::fixtures::parse};
 
     /// The names of the labels that replace these variables.
     fn labels_for(environment: &str, labels: serde_json::Value) -> String {
@@ -136,11 +147,11 @@ mod tests {
         let container = parse(json!({"Id": "a", "Labels": labels, "Ports": ports}));
         let variables = select(&Vec::from_iter(environment.split(' ').map(str::to_owned)));
         assert!(!format!("{variables:?}").contains("s3cret"));
-        let remark = mistake(&container, &variables, &Naming::default());
+        let remark = diagnose(&container, &variables, &Naming::default());
         let edits = remark.into_iter().flat_map(|remark| remark.edits);
         let names = edits.map(|edit| match edit {
-            Edit::Label(name, _) => name,
-            other @ Edit::Publish(..) => panic!("{other:?}"),
+            ContainerEdit::Label(name, _) => name,
+            other @ ContainerEdit::Publish(..) => panic!("{other:?}"),
         });
         Vec::from_iter(names).join(" ")
     }

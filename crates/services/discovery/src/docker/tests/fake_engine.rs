@@ -17,7 +17,7 @@ use super::super::*;
 use crate::{Instance, SourceEvent, SourceName};
 
 /// Timeout for expected events.
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) const A: &str = "aaaaaaaaaaaa0000000000000000000000000000000000000000000000000000";
 pub(super) const B: &str = "bbbbbbbbbbbb0000000000000000000000000000000000000000000000000000";
@@ -100,11 +100,11 @@ impl FakeEngine {
     pub(super) async fn settings_read(&mut self, times: usize) {
         let mut answers_rx = self.answers_tx.subscribe();
         let read = answers_rx.wait_for(|(infos, _)| *infos >= times);
-        timeout(PATIENCE, read).await.unwrap().unwrap();
+        timeout(EVENT_TIMEOUT, read).await.unwrap().unwrap();
     }
 
     pub(super) async fn event_stream(&mut self) -> UnixStream {
-        let stream = timeout(PATIENCE, self.streams_rx.recv()).await;
+        let stream = timeout(EVENT_TIMEOUT, self.streams_rx.recv()).await;
         stream.expect("a subscription in time").unwrap()
     }
 
@@ -162,7 +162,7 @@ async fn respond(mut stream: UnixStream, state: &EngineState) {
     }
     let (software, live_restore) = *state.settings.lock().await;
     let containers = state.containers.lock().await.clone();
-    let (status, body) = match document(path, &containers, live_restore) {
+    let (status, body) = match response_body(path, &containers, live_restore) {
         Some(body) => ("200 OK", body.to_string()),
         None => ("404 Not Found", json!({"message": "not found"}).to_string()),
     };
@@ -175,7 +175,7 @@ async fn respond(mut stream: UnixStream, state: &EngineState) {
 }
 
 /// Returns the response body for an API path. Each network is named after its driver.
-fn document(path: &str, containers: &[Value], live_restore: bool) -> Option<Value> {
+fn response_body(path: &str, containers: &[Value], live_restore: bool) -> Option<Value> {
     let has_id = |container: &&Value| path.contains(container["Id"].as_str().unwrap());
     let mut named = containers.iter().filter(has_id);
     Some(match path.split(['/', '?']).collect::<Vec<_>>()[1..] {
@@ -245,7 +245,7 @@ pub(super) struct Session {
 
 impl Session {
     /// A session with the container `web`, which has the ID [`A`] and the port 32768.
-    pub(super) async fn of_web() -> Self {
+    pub(super) async fn with_web() -> Self {
         Self::start([container(A, "web", 32768)]).await
     }
 
@@ -294,7 +294,7 @@ impl Session {
         self.send(&[event]).await;
 
         let refreshed = answers_rx.wait_for(|(_, others)| *others >= before + requests);
-        timeout(PATIENCE, refreshed).await.unwrap().unwrap();
+        timeout(EVENT_TIMEOUT, refreshed).await.unwrap().unwrap();
     }
 
     /// Causes a listing by a malformed event, and returns it.
@@ -349,7 +349,7 @@ impl Source {
 
     /// Status in `/api/v2/local`.
     pub(super) fn status(&self) -> Value {
-        self.sources_tx.borrow().document()
+        self.sources_tx.borrow().to_json()
     }
 
     /// The part of the status that describes this source.
@@ -363,7 +363,7 @@ impl Source {
     }
 
     pub(super) async fn next(&mut self) -> String {
-        let event = timeout(PATIENCE, self.events_rx.recv()).await;
+        let event = timeout(EVENT_TIMEOUT, self.events_rx.recv()).await;
         let (source, event) = event.expect("an event in time").expect("a running source");
         assert_eq!(source, SourceName::Docker);
         let describe = |instance: &Instance| {

@@ -24,20 +24,20 @@ fn vpn(port: u16, second: u32) -> Value {
     vpn
 }
 
-fn remarks(source: &Source) -> String {
+fn diagnostics(source: &Source) -> String {
     source.status()["remarks"].to_string()
 }
 
 /// Waits for a diagnostic. No listing until then may contain an instance.
-async fn await_remark(session: &mut Session, remark: &str) {
-    while !remarks(&session.source).contains(remark) {
+async fn await_diagnostic(session: &mut Session, remark: &str) {
+    while !diagnostics(&session.source).contains(remark) {
         assert_eq!(session.listing().await, [""; 0]);
     }
 }
 
 #[tokio::test]
 async fn recheck_finds_port_changed_by_a_network_event() {
-    let mut session = Session::of_web().await;
+    let mut session = Session::with_web().await;
     for (action, port) in [("connect", 32769), ("disconnect", 32770)] {
         // When the event arrives, the listing still has the old port.
         let event = network_event(action, A);
@@ -53,7 +53,7 @@ async fn shared_network_announces_the_ports_of_its_owner() {
     let web = |second| user_of(B, container(A, "web", 0), second);
     let mut session = Session::start([web(2), vpn(9111, 1)]).await;
     assert_eq!(session.listed, ["listed aaaaaaaaaaaa web [9111]"]);
-    assert_eq!(remarks(&session.source), "[]");
+    assert_eq!(diagnostics(&session.source), "[]");
 
     // The owner has another port.
     session.engine.set(1, vpn(9222, 1)).await;
@@ -63,27 +63,27 @@ async fn shared_network_announces_the_ports_of_its_owner() {
     // The owner exits, and has a new network after its restart.
     session.send(&[&kill(15, B)]).await;
     while !session.listing().await.is_empty() {}
-    assert!(remarks(&session.source).contains("uses the network of vpn_1, which is stopping"));
+    assert!(diagnostics(&session.source).contains("uses the network of vpn_1, which is stopping"));
     let mut exited = vpn(9222, 1);
     exited["State"] = json!("exited");
     exited["Inspected"] = json!({"State": {"Running": false}});
     session.engine.set(1, exited).await;
     session.send(&[&event("die", B)]).await;
     let stopped = "docker start bbbbbbbbbbbb && docker restart web_1";
-    await_remark(&mut session, stopped).await;
+    await_diagnostic(&mut session, stopped).await;
     session.engine.set(1, vpn(9222, 3)).await;
     session.send(&[&event("start", B)]).await;
     let remark = "vpn_1, which owns the network, was started after web_1; docker restart web_1";
-    await_remark(&mut session, remark).await;
+    await_diagnostic(&mut session, remark).await;
     session.engine.set(0, web(4)).await;
     session.send(&[&event("die", A), &event("start", A)]).await;
     while session.listing().await.is_empty() {}
-    assert_eq!(remarks(&session.source), "[]");
+    assert_eq!(diagnostics(&session.source), "[]");
 
     session.engine.containers.lock().await.pop();
     session.send(&[&event("die", B)]).await;
     let remark = "bbbbbbbbbbbb, which owned the network, was removed";
-    await_remark(&mut session, remark).await;
+    await_diagnostic(&mut session, remark).await;
 }
 
 #[tokio::test]
@@ -111,7 +111,7 @@ async fn unreachable_private_port_is_omitted_with_a_remedy() {
     ] {
         let session = Session::start(containers).await;
         assert_eq!(session.listed, ["listed aaaaaaaaaaaa web []"]);
-        let remark = remarks(&session.source);
+        let remark = diagnostics(&session.source);
         let cause = "192.0.2.7 is not on a bridge of this host";
         assert!(remark.contains(cause), "{remark}");
         assert!(remark.contains(remedy), "{remark}");
@@ -155,7 +155,7 @@ async fn container_that_has_just_ended_gets_no_advice_about_its_network() {
         web["NetworkSettings"] = json!({"Networks": {"overlay": {"IPAddress": "192.0.2.7"}}});
         web["Inspected"] =
             json!({"RestartCount": restarts, "State": {"Pid": process, "FinishedAt": ended}});
-        let remark = remarks(&Session::start([web]).await.source);
+        let remark = diagnostics(&Session::start([web]).await.source);
         assert_eq!(remark.contains("CAP_SYS_ADMIN"), has_advice, "{remark}");
     }
 }

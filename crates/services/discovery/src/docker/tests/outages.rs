@@ -16,7 +16,7 @@ const LONG: Duration = Duration::from_secs(20);
 
 #[tokio::test]
 async fn instances_outlast_an_engine_outage() {
-    let mut session = Session::of_web().await;
+    let mut session = Session::with_web().await;
     session.stop_engine().await;
     session.source.silence(Duration::from_millis(500)).await;
 
@@ -32,7 +32,8 @@ async fn instances_outlast_an_engine_outage() {
 async fn ping_reports_missing_socket_and_error_status() {
     let engine = FakeEngine::start(vec![]);
     let resolver = Resolver::default();
-    let ping = async |endpoint: &EngineEndpoint| ping_engine(endpoint, &resolver, PATIENCE).await;
+    let ping =
+        async |endpoint: &EngineEndpoint| ping_engine(endpoint, &resolver, EVENT_TIMEOUT).await;
     ping(&engine.endpoint()).await.unwrap();
 
     let missing = EngineEndpoint::Unix(engine.directory.path().join("none.sock"));
@@ -109,7 +110,7 @@ async fn instances_expire_after_the_hold() {
 
 #[tokio::test(start_paused = true)]
 async fn starting_engine_withdraws_instances_until_it_lists_them() {
-    let mut session = Session::of_web().await;
+    let mut session = Session::with_web().await;
     session.engine.settings_read(1).await;
     session.stop_engine().await;
     session.source.silence(LONG).await;
@@ -138,7 +139,7 @@ async fn starting_engine_withdraws_instances_until_it_lists_them() {
 #[tokio::test(start_paused = true)]
 async fn live_restore_and_podman_keep_instances_at_a_restart() {
     for settings in [("Docker/20.10.24", true), ("Libpod/4.3.1", false)] {
-        let mut session = Session::of_web().await;
+        let mut session = Session::with_web().await;
         session.engine.settings_read(1).await;
         // The setting takes effect without a restart.
         *session.engine.settings.lock().await = settings;
@@ -165,7 +166,7 @@ async fn stopping_containers_end_with_the_engine() {
 
 #[tokio::test(start_paused = true)]
 async fn idle_engine_is_pinged() {
-    let mut session = Session::of_web().await;
+    let mut session = Session::with_web().await;
     // The daemon still accepts connections, but never responds again.
     session.engine.task.abort();
     let frozen = session.engine.directory.path().join("frozen.sock");

@@ -7,7 +7,7 @@ use super::*;
 
 #[tokio::test]
 async fn stop_signal_marks_the_instance_as_leaving() {
-    let mut session = Session::of_web().await;
+    let mut session = Session::with_web().await;
     session.send(&[&kill(15, A)]).await;
     let leaving = "aaaaaaaaaaaa web [32768] leaving";
     session.expect(format!("apply {leaving}")).await;
@@ -26,7 +26,7 @@ async fn stop_signal_marks_the_instance_as_leaving() {
 
 #[tokio::test(start_paused = true)]
 async fn killed_container_is_withdrawn_before_its_end() {
-    let mut session = Session::of_web().await;
+    let mut session = Session::with_web().await;
     session.send(&[&kill(9, A)]).await;
     session.expect(WEB_LEAVING).await;
     session.expect("delete aaaaaaaaaaaa").await;
@@ -72,7 +72,7 @@ async fn container_that_survives_its_grace_period_returns() {
 
 #[tokio::test(start_paused = true)]
 async fn stale_listing_does_not_revive_an_ended_container() {
-    let mut session = Session::of_web().await;
+    let mut session = Session::with_web().await;
     // Docker still lists the container after reporting its exit.
     session.send(&[&event("die", A), "?\n"]).await;
     session.expect("delete aaaaaaaaaaaa").await;
@@ -195,7 +195,7 @@ fn exited(id: &str, name: &str, exit_code: i64, state: Value) -> Value {
 
 #[tokio::test]
 async fn crash_is_announced_until_start_or_removal() {
-    let mut session = Session::of_web().await;
+    let mut session = Session::with_web().await;
     let crashed = "aaaaaaaaaaaa web [32768] exited with code 1: docker logs web_1";
     let restarted = vec![container(A, "web", 32768)];
     for (end, remaining, expected) in [
@@ -249,7 +249,7 @@ async fn crash_outlasts_removal_by_the_engine_until_a_replacement_or_for_an_hour
 
 #[tokio::test]
 async fn crash_is_announced_although_the_container_is_missed_before_its_event() {
-    let mut session = Session::of_web().await;
+    let mut session = Session::with_web().await;
     // A busy agent handles an earlier event when the container has already exited.
     session.engine.containers.lock().await.clear();
     let left = network_event("disconnect", A);
@@ -346,7 +346,7 @@ async fn crash_before_the_agent_started_is_found() {
 
 #[tokio::test]
 async fn lack_of_memory_is_named_before_or_after_the_end_and_for_one_run() {
-    let mut session = Session::of_web().await;
+    let mut session = Session::with_web().await;
     let crashed = |reason| {
         format!("apply aaaaaaaaaaaa web [32768] exited with code 137{reason}: docker logs web_1")
     };

@@ -1,4 +1,4 @@
-//! Records the IP addresses and cgroups of all running containers in [`Containers`], using the
+//! Records the IP addresses and cgroups of all running containers in [`CallerIndex`], using the
 //! listings and events that the watcher reads anyway.
 
 use std::{
@@ -18,7 +18,7 @@ use super::{
     DockerWatcher,
     tracked::EventOverride,
 };
-use crate::containers::{Containers, Origin, Running};
+use crate::containers::{CallerIndex, CallerKey, RunningCaller};
 
 /// Maximum length of a caller's name, in bytes. The labels of hidden containers are not validated.
 const NAME_BYTES_MAX: usize = 255;
@@ -32,7 +32,7 @@ pub(super) enum ListingScope {
 
 impl DockerWatcher {
     /// Records the time at which a container gets or loses its addresses.
-    pub(super) fn time_leases(&mut self, event: &EngineEvent) {
+    pub(super) fn record_lease_times(&mut self, event: &EngineEvent) {
         let nanos = event.at.and_then(|nanos| u64::try_from(nanos).ok());
         let time = nanos.map_or_else(SystemTime::now, |nanos| {
             SystemTime::UNIX_EPOCH + Duration::from_nanos(nanos)
@@ -44,7 +44,7 @@ impl DockerWatcher {
                 self.tracked.entry(id).connected_at.get_or_insert(time);
             }
             EventAction::Ended(id) | EventAction::Removed(id) | EventAction::Failed { id, .. } => {
-                self.change_containers(|containers| containers.end(id, time));
+                self.change_containers(|containers| containers.record_exit(id, time));
             }
             _ => {}
         }
@@ -56,7 +56,7 @@ impl DockerWatcher {
     }
 
     /// Records the addresses and cgroups of the `listed` containers.
-    pub(super) async fn note_callers(&mut self, listed: &[Container], scope: ListingScope) {
+    pub(super) async fn record_callers(&mut self, listed: &[Container], scope: ListingScope) {
         let running: Vec<&Container> = listed
             .iter()
             .filter(|container| self.runs_here(container))
@@ -87,21 +87,26 @@ impl DockerWatcher {
 
     /// Describes a container as a caller. One that shares another container's network has that
     /// container's IP, and is therefore given its name too.
-    fn caller(&self, container: &Container, listed: &[Container], groups: Vec<u64>) -> Running {
+    fn caller(
+        &self,
+        container: &Container,
+        listed: &[Container],
+        groups: Vec<u64>,
+    ) -> RunningCaller {
         let owner = match resolve_network(container, listed) {
             ContainerNetwork::Shared(owners) => owners.last().copied().unwrap_or(container),
             ContainerNetwork::Own | ContainerNetwork::Absent(_) => container,
         };
         let name = Some(self.config.naming.name(owner));
         let name = name.filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
-        let addresses = container.addresses().map(Origin::Address);
-        let groups = groups.into_iter().map(Origin::ControlGroup);
+        let addresses = container.addresses().map(CallerKey::Address);
+        let groups = groups.into_iter().map(CallerKey::ControlGroup);
         let created = u64::try_from(container.created.unwrap_or_default()).unwrap_or_default();
         let connected = self
             .tracked
             .get(&container.id)
             .and_then(|tracked| tracked.connected_at);
-        Running {
+        RunningCaller {
             name: name.unwrap_or_else(|| owner.display_name()).to_owned(),
             origins: addresses.chain(groups).collect(),
             since: connected
@@ -109,7 +114,7 @@ impl DockerWatcher {
         }
     }
 
-    fn change_containers(&self, change: impl FnOnce(&mut Containers) -> bool) {
+    fn change_containers(&self, change: impl FnOnce(&mut CallerIndex) -> bool) {
         let sources_tx = &self.config.sources_tx;
         sources_tx.send_if_modified(|sources| change(Arc::make_mut(&mut sources.containers)));
     }

@@ -24,13 +24,13 @@ use super::{
 use crate::{Crash, Instance, SourceEvent};
 
 /// Time for which the crash of a container with `--rm` is announced, and the maximum number of such crashes.
-const KEPT_FOR: Duration = Duration::from_secs(3600);
-const KEPT_MAX: usize = 256;
+const REMOVED_CRASH_TTL: Duration = Duration::from_secs(3600);
+const REMOVED_CRASHES_MAX: usize = 256;
 
 impl DockerWatcher {
     /// Describes the crash of a container that has just exited with this code; `None` if it was
     /// stopped, or is not announced as a service.
-    pub(super) fn crash(
+    pub(super) fn crash_from_exit(
         &self,
         id: &str,
         exit_code: i64,
@@ -107,7 +107,7 @@ impl DockerWatcher {
 
     /// Keeps the crash of a `--rm` container announced after Docker removes it. Containers that
     /// offer no port are skipped, as they are most likely failed one-off commands.
-    pub(super) async fn keep_if_self_removing(&mut self, id: &str) -> Result<(), SessionEnd> {
+    pub(super) async fn keep_if_auto_removed(&mut self, id: &str) -> Result<(), SessionEnd> {
         let crashed = self.known_crash(short_id(id));
         if !crashed.is_some_and(|crashed| crashed.service.port_list().iter().any(Port::is_offered))
         {
@@ -126,7 +126,7 @@ impl DockerWatcher {
             return Ok(());
         };
         if let Some(crash) = &mut instance.crash {
-            crash.kept_until = Some(Instant::now() + KEPT_FOR);
+            crash.kept_until = Some(Instant::now() + REMOVED_CRASH_TTL);
         }
         let instance = instance.clone();
         self.publish_exits();
@@ -143,7 +143,7 @@ impl DockerWatcher {
     pub(super) fn kept_crashes(&self, listed: &[Instance]) -> Vec<Instance> {
         let all = self.announced.values();
         let kept = all.filter(|instance| is_outdated(instance, listed.iter()) == Some(false));
-        kept.take(KEPT_MAX).cloned().collect()
+        kept.take(REMOVED_CRASHES_MAX).cloned().collect()
     }
 
     /// Withdraws the crashes of removed containers that have expired or are replaced.
@@ -185,7 +185,7 @@ impl DockerWatcher {
         if !container.is_unstarted() {
             return None;
         }
-        let traits = project::traits(container, &[]);
+        let traits = project::tags(container, &[]);
         if !traits.is_in_project() || traits.has_data() {
             return None;
         }

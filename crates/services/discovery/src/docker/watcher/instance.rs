@@ -3,8 +3,8 @@
 use std::{borrow::Cow, ops::ControlFlow, time::Duration};
 
 use catalog::Port;
-use docker::{Container, Unreadable, short_id};
-use problem::{Problem, shell_word};
+use docker::{Container, UndecodableContainer, short_id};
+use problem::{Problem, shell_quote};
 use tokio::time::Instant;
 
 use super::{
@@ -12,9 +12,9 @@ use super::{
     DockerWatcher,
     isolation::PrivatePorts,
     problems,
-    tracked::{EventOverride, KnownHealth, Tracked},
+    tracked::{EventOverride, KnownHealth, TrackedContainer},
 };
-use crate::{Edit, EngineHealth, Guidance, Instance, Remark, wall_clock};
+use crate::{ContainerEdit, Diagnostic, EngineHealth, Instance, TroubleshootingHints, wall_clock};
 
 impl DockerWatcher {
     /// Converts a container to an instance, and reports its problems. If the container shares
@@ -43,7 +43,7 @@ impl DockerWatcher {
             _ if container.is_restarting() => return self.find_crash(container).await,
             _ => container,
         };
-        let called = self.as_called_one_off(container).await;
+        let called = self.as_aliased_one_off(container).await;
         let container = called.as_ref().unwrap_or(container);
         let owner = match self.network_owner(container, listed).await {
             ControlFlow::Continue(owner) => owner,
@@ -72,7 +72,7 @@ impl DockerWatcher {
         // Treat ports that cannot be published on this host's address as unpublished.
         let unpublishable = labels::unpublishable_ports(&container, self.config.advertise_ip);
         if !unpublishable.is_empty() {
-            container = Cow::Owned(container.unpublishing(&unpublishable));
+            container = Cow::Owned(container.with_unpublished(&unpublishable));
         }
         (container, unpublishable)
     }
@@ -90,23 +90,25 @@ impl DockerWatcher {
         let is_stopping = event_override == Some(EventOverride::Stopping);
         let is_paused = container.is_paused() || event_override == Some(EventOverride::Paused);
         self.begin_observation(container).await;
-        let private = self.find_private(container, is_stopping || is_paused).await;
+        let private = self
+            .find_private_ports(container, is_stopping || is_paused)
+            .await;
         // The inspection shows ports that the listing leaves out.
         let exposing = private
             .as_ref()
-            .map(|private| labels::with_unlisted(container, &private.inspected.ports));
+            .map(|private| labels::with_unlisted_ports(container, &private.inspected.ports));
         let container = exposing.as_ref().unwrap_or(container);
         let context = labels::MappingContext {
             private_ip: private.as_ref().map(|private| private.ip),
             unreachable: private
                 .as_ref()
-                .map_or(&[], |private| &private.way.unreachable),
+                .map_or(&[], |private| &private.reachability.unreachable),
             observed: private.as_ref().map_or(&[], |private| &private.observed),
             ..self.config.context()
         };
         let mut mapped = labels::map_container(container, context);
         if let Some(instance) = &mut mapped.instance {
-            self.spread
+            self.compose_projects
                 .drop_removed_services(container, &mut instance.service.traits);
             if has_docker_check(instance) {
                 let listed = instance.engine_health.take();
@@ -116,7 +118,7 @@ impl DockerWatcher {
 
         let stopping = is_stopping.then(|| self.stopping_notice(id));
         let (isolation, required) = self
-            .add_inspected_remarks(container, private.as_ref(), &mut mapped.warnings)
+            .add_inspected_diagnostics(container, private.as_ref(), &mut mapped.warnings)
             .await;
         let state = stopping.or(isolation);
         let health = mapped
@@ -126,33 +128,36 @@ impl DockerWatcher {
         // All problems share one correction, so that the user only has to recreate the container
         // once.
         let correction = Correction::find(container, self.config.context(), health, required);
-        let has_users = self.has_users(&container.id)
+        let has_users = self.has_network_users(&container.id)
             || listed
                 .iter()
                 .any(|other| other.network_owner() == Some(&container.id));
-        let (remedy, command) = self.advice(container, &correction, has_users).await;
-        let mistakes = problems::mistakes(container, &mapped.warnings);
+        let (remedy, command) = self
+            .remedy_and_command(container, &correction, has_users)
+            .await;
+        let mistakes = problems::config_problem(container, &mapped.warnings);
         let mut faults = Vec::from_iter(mistakes.map(|problem| problem.fix(&remedy).run(&command)));
         let mut unreachable =
             private.and_then(|private| private.problem(container, &remedy, &command));
         let mut is_unreachable = unreachable.is_some();
         // A container that has just exited is unreachable too, but that is not a configuration
         // error.
-        if unreachable.is_some() && self.may_have_ended(&container.id).await {
+        if unreachable.is_some() && self.may_have_exited(&container.id).await {
             unreachable = None;
             // Nor should stopping a container count as a failed health check.
             is_unreachable = !is_stopping;
         }
         faults.extend(unreachable);
-        faults.extend(self.obstacles(container, unpublishable, is_paused));
+        faults.extend(self.reachability_problems(container, unpublishable, is_paused));
         // Report before the early return: the user needs to know why a container was rejected.
-        self.report.remark(id, &container.subject(), state, faults);
+        self.report
+            .set_diagnostics(id, &container.subject(), state, faults);
 
         let mut instance = mapped.instance?;
         instance.is_leaving |= is_stopping || is_paused;
         self.apply_observation(container, &mut instance);
-        instance.guidance = Guidance {
-            inspection: problems::logs(container),
+        instance.guidance = TroubleshootingHints {
+            inspect_command: problems::logs_command(container),
             remedy,
             command,
             is_new: container.is_new(),
@@ -167,7 +172,7 @@ impl DockerWatcher {
 
     /// Returns the problems that make a container unreachable and that changing its labels cannot
     /// fix.
-    fn obstacles(
+    fn reachability_problems(
         &self,
         container: &Container,
         unpublishable: &[u16],
@@ -177,14 +182,14 @@ impl DockerWatcher {
         if !self.config.has_gossip_key
             && let Some(port) = unpublishable.first()
         {
-            faults.push(problems::needs_tunnel(
+            faults.push(problems::needs_tunnel_problem(
                 container,
                 *port,
                 self.config.advertise_ip,
             ));
         }
         if is_paused && !labels::is_unlabelled(container, &self.config.naming) {
-            let command = format!("docker unpause {}", shell_word(container.display_name()));
+            let command = format!("docker unpause {}", shell_quote(container.display_name()));
             faults.push(problems::warning(container, PAUSED).run(command));
         }
         faults
@@ -193,12 +198,12 @@ impl DockerWatcher {
     /// Adds to `warnings` the configuration errors that take extra Docker requests to detect.
     /// Returns the notice about an isolated network, if that needs no fix, and the edits that the
     /// container's correction must include.
-    async fn add_inspected_remarks(
+    async fn add_inspected_diagnostics(
         &mut self,
         container: &Container,
         private: Option<&PrivatePorts>,
-        warnings: &mut Vec<Remark>,
-    ) -> (Option<String>, Vec<Edit>) {
+        warnings: &mut Vec<Diagnostic>,
+    ) -> (Option<String>, Vec<ContainerEdit>) {
         let isolation = self.isolation_notice(container).await;
         let misplaced = self.misplaced_variables(container).await;
         let mut required = Vec::new();
@@ -206,11 +211,11 @@ impl DockerWatcher {
             required.extend_from_slice(&remark.edits);
         }
         if let Some(private) = private {
-            required.extend(private.publications(container));
+            required.extend(private.publish_edits(container));
         }
         warnings.extend(misplaced);
         match isolation {
-            Some(Remark { text, edits }) if edits.is_empty() => (Some(text), required),
+            Some(Diagnostic { text, edits }) if edits.is_empty() => (Some(text), required),
             isolation => {
                 warnings.extend(isolation);
                 (None, required)
@@ -219,7 +224,10 @@ impl DockerWatcher {
     }
 
     fn stopping_notice(&self, id: &str) -> String {
-        let until = self.tracked.get(id).and_then(Tracked::override_end);
+        let until = self
+            .tracked
+            .get(id)
+            .and_then(TrackedContainer::override_end);
         let now = Instant::now();
         let left = until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now));
         format!(
@@ -267,14 +275,14 @@ impl DockerWatcher {
     }
 
     /// Reports a container that was skipped, and returns its last known instance.
-    pub(super) fn skip_unreadable(&mut self, skipped: &Unreadable) -> Option<Instance> {
+    pub(super) fn skip_unreadable(&mut self, skipped: &UndecodableContainer) -> Option<Instance> {
         let id = skipped.id.as_deref().map_or("", short_id);
         let name = if id.is_empty() { "a container" } else { id };
         let summary = format!("{name} is ignored, its description cannot be decoded");
         let problem = Problem::warning("docker", summary)
             .about(name)
             .because(&skipped.reason);
-        self.report.remark(id, name, None, vec![problem]);
+        self.report.set_diagnostics(id, name, None, vec![problem]);
         let previous = self.announced.get(id).cloned();
         previous.filter(|_| self.tracked.event_override(id, Instant::now()).is_none())
     }

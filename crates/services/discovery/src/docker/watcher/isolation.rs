@@ -13,7 +13,7 @@
 //!
 //! A container without a unique address, as with pasta or slirp4netns, is listed with a placeholder from 240.0.0.0/4.
 
-mod way;
+mod reachability;
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -21,37 +21,37 @@ use std::{
     time::Duration,
 };
 
-use catalog::{PrivateContainer, Protocol, Residence};
-use docker::{Container, EngineError, Inspected, Network, SERVICE_PORT, short_id};
+use catalog::{AddressOwnership, PrivateContainer, Protocol};
+use docker::{Container, ContainerDetails, EngineError, Network, SERVICE_PORT, short_id};
 use problem::Problem;
 use tokio::{task::JoinSet, time::Instant};
 
-pub(super) use self::way::{ContainerWay, is_process_of};
-use self::way::{WayTarget, bridge_addresses};
+pub(super) use self::reachability::{Reachability, is_process_of};
+use self::reachability::{ReachabilityTarget, bridge_addresses};
 use super::{
     super::{
         labels,
-        observation::{ContainerPort, Observation},
+        observation::{ContainerPort, SocketObserver},
     },
     DockerWatcher, problems,
 };
-use crate::{Edit, Remark};
+use crate::{ContainerEdit, Diagnostic};
 use net::{
+    address_ownership::has_lost_address,
     interfaces::{bridge_port, interfaces, source_towards},
-    residence::has_ended,
 };
-use sys::task::until;
+use sys::task::sleep_until_some;
 
 /// Network drivers that isolate containers from their host. The names are also the kernel's
 /// interface types.
-const DRIVERS: [&str; 2] = ["macvlan", "ipvlan"];
+const ISOLATED_DRIVERS: [&str; 2] = ["macvlan", "ipvlan"];
 /// The kind of check that always passes.
 const NO_CHECK: &str = "AlwaysSuccessful";
 
 /// Network of a swarm's routing mesh.
 const INGRESS: &str = "ingress";
 /// Podman's user-mode networking modes, in which a container has no address of its own.
-const USER_MODES: [&str; 2] = ["pasta", "slirp4netns"];
+const USER_NETWORK_MODES: [&str; 2] = ["pasta", "slirp4netns"];
 /// Maximum number of a container's addresses that are tested.
 const ADDRESSES_MAX: usize = 4;
 /// Timeout of a container's first connection test, which blocks event handling. Over a bridge, the
@@ -67,8 +67,8 @@ const PLACEHOLDER_COUNT: u32 = 1 << 27;
 
 /// The periodic reachability tests of private ports.
 #[derive(Debug, Default)]
-pub(super) struct WayTests {
-    running: JoinSet<(WayTarget, ContainerWay)>,
+pub(super) struct ReachabilityTests {
+    running: JoinSet<(ReachabilityTarget, Reachability)>,
     /// Start of the next round of tests; `None` if there is nothing to do.
     next_round: Option<Instant>,
 }
@@ -78,18 +78,18 @@ pub(super) struct WayTests {
 pub(super) struct PrivatePorts {
     /// The address in the container's service record.
     pub(super) ip: IpAddr,
-    pub(super) way: ContainerWay,
-    pub(super) residence: Residence,
-    pub(super) inspected: Inspected,
+    pub(super) reachability: Reachability,
+    pub(super) residence: AddressOwnership,
+    pub(super) inspected: ContainerDetails,
     /// The ports on which the container was seen listening. The test covered these too.
     pub(super) observed: Vec<ContainerPort>,
-    target: WayTarget,
-    engine: EnginePlace,
+    target: ReachabilityTarget,
+    engine: EngineLocation,
 }
 
 /// Where the Docker daemon's bridges are, relative to this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum EnginePlace {
+enum EngineLocation {
     Host,
     Rootless,
     Remote,
@@ -97,17 +97,17 @@ enum EnginePlace {
     Unknown,
 }
 
-/// Work for [`DockerWatcher::follow_ways`].
+/// Work for [`DockerWatcher::handle_reachability_step`].
 pub(super) enum IsolationStep {
     Round,
-    Tested(Box<(WayTarget, ContainerWay)>),
+    Tested(Box<(ReachabilityTarget, Reachability)>),
 }
 
-impl WayTests {
+impl ReachabilityTests {
     /// Waits for the next round of tests, or the result of one. Cancel safe.
     pub(super) async fn next_step(&mut self) -> IsolationStep {
         tokio::select! {
-            () = until(self.next_round), if self.running.is_empty() => IsolationStep::Round,
+            () = sleep_until_some(self.next_round), if self.running.is_empty() => IsolationStep::Round,
             Some(tested) = self.running.join_next() => {
                 tested.map_or(IsolationStep::Round, |tested| IsolationStep::Tested(Box::new(tested)))
             }
@@ -121,40 +121,49 @@ impl PrivatePorts {
         PrivateContainer {
             ip: self.ip,
             residence: self.residence,
-            namespace: self.way.entrance,
+            namespace: self.reachability.namespace,
         }
     }
 
     /// Whether the address ownership must be fetched from Docker again, because it has ended or
     /// more details are now available.
-    fn is_residence_due(&self) -> bool {
+    fn is_ownership_stale(&self) -> bool {
         match self.residence {
-            Residence::Unknown => !self.way.ip.is_unspecified(),
-            Residence::Known { port: None, .. }
-                if self.way.bridged_ip().and_then(bridge_port).is_some() =>
+            AddressOwnership::Unknown => !self.reachability.ip.is_unspecified(),
+            AddressOwnership::Known { port: None, .. }
+                if self
+                    .reachability
+                    .bridged_ip()
+                    .and_then(bridge_port)
+                    .is_some() =>
             {
                 true
             }
-            known @ Residence::Known { .. } => has_ended(known),
+            known @ AddressOwnership::Known { .. } => has_lost_address(known),
         }
     }
 
     /// Whether publishing is the remedy for ports that cannot be reached.
     fn needs_publication(&self, container: &Container) -> bool {
-        let is_elsewhere = matches!(self.engine, EnginePlace::Rootless | EnginePlace::Remote);
+        let is_elsewhere = matches!(
+            self.engine,
+            EngineLocation::Rootless | EngineLocation::Remote
+        );
         let is_task = container.label(labels::SWARM_SERVICE).is_some();
-        (is_elsewhere || is_task) && !self.way.is_bridged && container.network_owner().is_none()
+        (is_elsewhere || is_task)
+            && !self.reachability.is_bridged
+            && container.network_owner().is_none()
     }
 
     /// Returns the `-p` options that would make the unreachable ports reachable.
-    pub(super) fn publications(&self, container: &Container) -> Vec<Edit> {
+    pub(super) fn publish_edits(&self, container: &Container) -> Vec<ContainerEdit> {
         let mut ports = labels::private_ports(container, &[]);
         ports.retain(|(port, _)| {
-            self.way.unreachable.contains(port) && self.needs_publication(container)
+            self.reachability.unreachable.contains(port) && self.needs_publication(container)
         });
         let publish = |(port, protocol)| match protocol {
-            Protocol::Tcp => Edit::Publish(port, port.to_string()),
-            Protocol::Udp => Edit::Publish(port, format!("{port}/udp")),
+            Protocol::Tcp => ContainerEdit::Publish(port, port.to_string()),
+            Protocol::Udp => ContainerEdit::Publish(port, format!("{port}/udp")),
         };
         ports.into_iter().map(publish).collect()
     }
@@ -167,12 +176,12 @@ impl PrivatePorts {
         remedy: &str,
         command: &str,
     ) -> Option<Problem> {
-        let ContainerWay {
+        let Reachability {
             ip,
             unreachable,
-            obstacle,
+            namespace_error: obstacle,
             ..
-        } = &self.way;
+        } = &self.reachability;
         let ports: Vec<String> = unreachable.iter().map(u16::to_string).collect();
         if ports.is_empty() {
             return None;
@@ -185,7 +194,7 @@ impl PrivatePorts {
         // The fix command is confidential: it repeats the container's whole configuration,
         // including its health checks.
         let problem = problem.clone().confidential(&problem.what);
-        if self.target.addresses.is_empty() && self.engine != EnginePlace::Remote {
+        if self.target.addresses.is_empty() && self.engine != EngineLocation::Remote {
             return Some(
                 problem
                     .because("the container has no address")
@@ -194,9 +203,10 @@ impl PrivatePorts {
         }
         // Extra privileges do not help with a swarm task that is only on the ingress network.
         let is_behind_mesh = container.networks().map(|(name, _)| name).eq([INGRESS]);
-        let obstacle = obstacle.filter(|_| self.engine != EnginePlace::Remote && !is_behind_mesh);
+        let obstacle =
+            obstacle.filter(|_| self.engine != EngineLocation::Remote && !is_behind_mesh);
         let (cause, direct) = match self.engine {
-            _ if self.way.is_bridged => (
+            _ if self.reachability.is_bridged => (
                 format!("{ip} does not answer"),
                 format!("allow traffic from this host to {ip} in the firewall"),
             ),
@@ -204,15 +214,15 @@ impl PrivatePorts {
                 format!("{ip} serves only the swarm's routing mesh"),
                 "publish the port with mode=host".to_owned(),
             ),
-            EnginePlace::Rootless => (
+            EngineLocation::Rootless => (
                 "Docker is rootless".to_owned(),
                 "publish the port".to_owned(),
             ),
-            EnginePlace::Remote => (
+            EngineLocation::Remote => (
                 "Docker runs on another host".to_owned(),
                 "publish the port".to_owned(),
             ),
-            EnginePlace::Host | EnginePlace::Unknown => (
+            EngineLocation::Host | EngineLocation::Unknown => (
                 format!("{ip} is not on a bridge of this host"),
                 "connect the container to a bridge network that is not isolated".to_owned(),
             ),
@@ -237,7 +247,7 @@ impl DockerWatcher {
     /// Determines how to reach a container's private ports, and its address ownership. `None` if it
     /// is hidden or has no private ports. A container that is leaving keeps its previous result for
     /// as long as it owns its address.
-    pub(super) async fn find_private(
+    pub(super) async fn find_private_ports(
         &mut self,
         container: &Container,
         is_leaving: bool,
@@ -249,12 +259,12 @@ impl DockerWatcher {
         }
         let previous = self.tracked.entry(id).private.clone();
         let mut private = match previous {
-            Some(previous) if is_leaving && !has_ended(previous.residence) => previous,
-            previous => self.test_private(container, previous).await,
+            Some(previous) if is_leaving && !has_lost_address(previous.residence) => previous,
+            previous => self.test_private_ports(container, previous).await,
         };
-        private.ip = self.record_ip(id, &private.way);
+        private.ip = self.record_ip(id, &private.reachability);
         self.tracked.entry(id).private = Some(private.clone());
-        let next_round = &mut self.way_tests.next_round;
+        let next_round = &mut self.reachability_tests.next_round;
         next_round.get_or_insert_with(|| Instant::now() + TEST_INTERVAL);
         Some(private)
     }
@@ -262,15 +272,15 @@ impl DockerWatcher {
     /// Chooses the address for a container's record: its own, unless another container may have the
     /// same one. A placeholder is derived from the container ID, so that a restarted agent picks
     /// the same.
-    fn record_ip(&self, id: &str, way: &ContainerWay) -> IpAddr {
-        let Some(entrance) = way.entrance.filter(|_| !way.is_bridged) else {
+    fn record_ip(&self, id: &str, way: &Reachability) -> IpAddr {
+        let Some(entrance) = way.namespace.filter(|_| !way.is_bridged) else {
             return way.ip;
         };
         let is_free = |ip: &IpAddr| {
             let others = self.tracked.iter().filter(|(other_id, _)| *other_id != id);
             let mut others = others.filter_map(|(_, other)| other.private.as_ref());
             others.all(|other| {
-                let inode = other.way.entrance.map(|entrance| entrance.inode);
+                let inode = other.reachability.namespace.map(|entrance| entrance.inode);
                 other.ip != *ip || inode.is_none_or(|inode| inode == entrance.inode)
             })
         };
@@ -287,7 +297,7 @@ impl DockerWatcher {
 
     /// Tests how a container can be reached, unless that is known and the container has not
     /// changed.
-    async fn test_private(
+    async fn test_private_ports(
         &mut self,
         container: &Container,
         previous: Option<PrivatePorts>,
@@ -301,20 +311,23 @@ impl DockerWatcher {
             .map(|(_, address)| address.addr())
             .collect();
         let observation = self.tracked.entry(&container.id).observation.as_ref();
-        let observed = observation.map(Observation::ports).unwrap_or_default();
+        let observed = observation.map(SocketObserver::ports).unwrap_or_default();
         let inspected = match &previous {
             Some(previous)
-                if previous.way.is_direct()
+                if previous.reachability.is_direct()
                     && previous.target.addresses == ips
                     && previous.observed == observed
-                    && !previous.is_residence_due() =>
+                    && !previous.is_ownership_stale() =>
             {
                 return previous.clone();
             }
             _ => self.client.inspect(&container.id).await.unwrap_or_default(),
         };
-        let engine = self.engine_place().await.unwrap_or(EnginePlace::Unknown);
-        let mut target = WayTarget {
+        let engine = self
+            .engine_location()
+            .await
+            .unwrap_or(EngineLocation::Unknown);
+        let mut target = ReachabilityTarget {
             id: container.id.clone(),
             process: inspected.process,
             ports: Vec::new(),
@@ -322,21 +335,21 @@ impl DockerWatcher {
             bridged: Vec::new(),
         };
         if let Some(previous) = &previous
-            && (inspected.process.is_none() || engine == EnginePlace::Unknown)
+            && (inspected.process.is_none() || engine == EngineLocation::Unknown)
             && previous.target.process.is_some()
         {
             // The container has just exited, or Docker is not responding.
             return previous.clone();
         }
         let ports = labels::private_ports(
-            &labels::with_unlisted(container, &inspected.ports),
+            &labels::with_unlisted_ports(container, &inspected.ports),
             &observed,
         );
         target.ports.extend(ports.into_iter().map(|(port, _)| port));
         target.ports.dedup();
         for (network, address) in addresses {
             // An empty driver counts too, since a Docker socket proxy may hide it.
-            if engine == EnginePlace::Host
+            if engine == EngineLocation::Host
                 && target.bridged.len() < ADDRESSES_MAX
                 && ["bridge", ""].contains(&&*self.network(network).await.driver)
             {
@@ -347,22 +360,24 @@ impl DockerWatcher {
             target.addresses.push(Ipv4Addr::LOCALHOST.into());
         }
         let way = match previous {
-            Some(previous) if previous.target == target && !has_ended(previous.residence) => {
-                previous.way
+            Some(previous)
+                if previous.target == target && !has_lost_address(previous.residence) =>
+            {
+                previous.reachability
             }
             previous => {
-                let current = previous.map(|previous| previous.way.ip);
+                let current = previous.map(|previous| previous.reachability.ip);
                 target
-                    .find_way(current, &bridge_addresses(), FIRST_TIMEOUT)
+                    .test_reachability(current, &bridge_addresses(), FIRST_TIMEOUT)
                     .await
             }
         };
         PrivatePorts {
             ip: way.ip,
             residence: self
-                .find_residence(&container.id, inspected.process, &way)
+                .find_address_ownership(&container.id, inspected.process, &way)
                 .await,
-            way,
+            reachability: way,
             inspected,
             observed,
             target,
@@ -370,18 +385,18 @@ impl DockerWatcher {
         }
     }
 
-    async fn engine_place(&mut self) -> Result<EnginePlace, EngineError> {
+    async fn engine_location(&mut self) -> Result<EngineLocation, EngineError> {
         Ok(if !self.client.is_local() {
-            EnginePlace::Remote
+            EngineLocation::Remote
         } else if self.client.is_rootless().await? {
-            EnginePlace::Rootless
+            EngineLocation::Rootless
         } else {
-            EnginePlace::Host
+            EngineLocation::Host
         })
     }
 
-    /// Whether the network of a container, or of its pod, has one of the [`USER_MODES`].
-    async fn has_user_network(&self, inspected: &Inspected) -> bool {
+    /// Whether the network of a container, or of its pod, has one of the [`USER_NETWORK_MODES`].
+    async fn has_user_network(&self, inspected: &ContainerDetails) -> bool {
         let mode = match inspected.network_mode.strip_prefix("container:") {
             Some(owner) => {
                 let owner = self.client.try_inspect(owner).await;
@@ -389,21 +404,21 @@ impl DockerWatcher {
             }
             None => inspected.network_mode.clone(),
         };
-        USER_MODES.iter().any(|name| mode.starts_with(name))
+        USER_NETWORK_MODES.iter().any(|name| mode.starts_with(name))
     }
 
     /// Starts a round of reachability tests, or handles a result by refreshing the container if its
     /// reachability changed.
-    pub(super) fn follow_ways(&mut self, step: IsolationStep) {
+    pub(super) fn handle_reachability_step(&mut self, step: IsolationStep) {
         let IsolationStep::Tested(tested) = step else {
             return self.start_round();
         };
         let (target, way) = *tested;
         let id = short_id(&target.id);
         if let Some(private) = &mut self.tracked.entry(id).private
-            && private.way.open_ports != way.open_ports
+            && private.reachability.open_ports != way.open_ports
         {
-            private.way.open_ports = way.open_ports;
+            private.reachability.open_ports = way.open_ports;
             // Another port may have replaced one that has closed.
             self.invalidate_sockets(id);
         }
@@ -414,9 +429,9 @@ impl DockerWatcher {
         if is_serving
             && let Some(private) = &mut self.tracked.entry(id).private
             && private.target == target
-            && (private.way != way || private.is_residence_due())
+            && (private.reachability != way || private.is_ownership_stale())
         {
-            private.way = way;
+            private.reachability = way;
             // Refresh after a delay, so that the exit event arrives first if the container has
             // exited.
             self.rechecks.schedule(&target.id, Instant::now());
@@ -425,22 +440,25 @@ impl DockerWatcher {
 
     fn start_round(&mut self) {
         let targets = self
-            .announced_private()
-            .map(|(_, private)| (private.target.clone(), private.way.ip));
+            .announced_private_ports()
+            .map(|(_, private)| (private.target.clone(), private.reachability.ip));
         let targets: Vec<_> = targets.collect();
-        self.way_tests.next_round = (!targets.is_empty()).then(|| Instant::now() + TEST_INTERVAL);
+        self.reachability_tests.next_round =
+            (!targets.is_empty()).then(|| Instant::now() + TEST_INTERVAL);
         let bridges = Arc::new(bridge_addresses());
         for (target, current) in targets {
             let bridges = Arc::clone(&bridges);
-            self.way_tests.running.spawn(async move {
-                let way = target.find_way(Some(current), &bridges, TEST_TIMEOUT).await;
+            self.reachability_tests.running.spawn(async move {
+                let way = target
+                    .test_reachability(Some(current), &bridges, TEST_TIMEOUT)
+                    .await;
                 (target, way)
             });
         }
     }
 
     /// The announced containers with private ports, by short ID.
-    pub(super) fn announced_private(&self) -> impl Iterator<Item = (&str, &PrivatePorts)> {
+    pub(super) fn announced_private_ports(&self) -> impl Iterator<Item = (&str, &PrivatePorts)> {
         let announced = self
             .tracked
             .iter()
@@ -464,7 +482,7 @@ impl DockerWatcher {
     /// Returns a notice for a container with public ports on a macvlan or ipvlan network in which
     /// this host has no interface. The notice includes a fix if the health check needs a
     /// connection. For a routed bridge, returns [`unrouted_ports`] instead.
-    pub(super) async fn isolation_notice(&mut self, container: &Container) -> Option<Remark> {
+    pub(super) async fn isolation_notice(&mut self, container: &Container) -> Option<Diagnostic> {
         let network = container.label(labels::NETWORK)?;
         let mut networks = container.networks();
         let address = networks.find(|(name, _)| *name == network)?.1?;
@@ -474,8 +492,8 @@ impl DockerWatcher {
             return unrouted_ports(container, network);
         }
         let driver = described.driver.as_str();
-        let is_isolated = DRIVERS.contains(&driver) && !has_interface(driver, address);
-        let remark = Remark::new(format!(
+        let is_isolated = ISOLATED_DRIVERS.contains(&driver) && !has_interface(driver, address);
+        let remark = Diagnostic::new(format!(
             "a host cannot connect to its own containers in a {driver} network such as {network:?}: for other \
              hosts to use the service, set HealthCheck=Docker, or AlwaysSuccessful if the container has no \
              HEALTHCHECK; for this host to use it, add a {driver} interface with a route to {address}"
@@ -484,15 +502,15 @@ impl DockerWatcher {
         let is_kind = |passive: &&str| passive.eq_ignore_ascii_case(kind);
         is_isolated.then(|| match container.health() {
             _ if [labels::DOCKER_CHECK, NO_CHECK].iter().any(is_kind) => remark,
-            Some(_) => remark.set(labels::CHECK_KIND, labels::DOCKER_CHECK),
-            None => remark.set(labels::CHECK_KIND, NO_CHECK),
+            Some(_) => remark.set_label(labels::CHECK_KIND, labels::DOCKER_CHECK),
+            None => remark.set_label(labels::CHECK_KIND, NO_CHECK),
         })
     }
 }
 
 /// Returns a diagnostic for labelled ports on a routed bridge that Docker's firewall blocks for
 /// other hosts.
-fn unrouted_ports(container: &Container, network: &str) -> Option<Remark> {
+fn unrouted_ports(container: &Container, network: &str) -> Option<Diagnostic> {
     let suffixes = container
         .labels()
         .filter_map(|(label, _)| label.strip_prefix(SERVICE_PORT));
@@ -506,14 +524,14 @@ fn unrouted_ports(container: &Container, network: &str) -> Option<Remark> {
         if listed.clone().all(|listed| listed.ip().is_empty()) {
             let is_udp = listed.next().is_some_and(|listed| listed.kind() == "udp");
             let suffix = if is_udp { "/udp" } else { "" };
-            edits.push(Edit::Publish(port, format!("{port}{suffix}")));
+            edits.push(ContainerEdit::Publish(port, format!("{port}{suffix}")));
         }
     }
     let text = format!(
         "its network {network:?} has the gateway mode routed, in which Docker lets other hosts reach only the ports \
          that -p names"
     );
-    (!edits.is_empty()).then_some(Remark { text, edits })
+    (!edits.is_empty()).then_some(Diagnostic { text, edits })
 }
 
 /// Whether packets to the address leave through an interface of this kind.

@@ -10,7 +10,7 @@ use std::{
 
 use catalog::Timestamp;
 use docker::{Container, EngineError, Listing, short_id};
-use problem::{Problem, shell_word};
+use problem::{Problem, shell_quote};
 use tokio::time::{Instant, timeout_at};
 
 use super::{
@@ -18,11 +18,11 @@ use super::{
         compose,
         correction::Correction,
         labels::{self, variables},
-        project, run_line,
+        project, run_command,
     },
     DockerWatcher,
 };
-use crate::{Remark, describe_exit};
+use crate::{Diagnostic, describe_exit};
 
 /// How long a container must run for its restart loop to count as over. This is Docker's maximum
 /// restart delay.
@@ -35,7 +35,7 @@ const MISTAKE_CHARS_MAX: usize = 400;
 impl DockerWatcher {
     /// Returns the remedy and the command that fix a container's configuration. `has_users` is
     /// whether other containers share its network.
-    pub(super) async fn advice(
+    pub(super) async fn remedy_and_command(
         &mut self,
         container: &Container,
         correction: &Correction,
@@ -47,7 +47,7 @@ impl DockerWatcher {
                 "recreate the container with corrected settings".to_owned(),
                 String::new(),
             );
-        } else if let Some(advice) = correction.by_scheduler(container) {
+        } else if let Some(advice) = correction.orchestrator_remedy(container) {
             return advice;
         } else if has_users {
             return (
@@ -63,28 +63,35 @@ impl DockerWatcher {
         }
         let described = timeout_at(
             self.describe_until,
-            self.client.document_with_image(&container.id),
+            self.client.inspect_raw_with_image(&container.id),
         )
         .await;
         // If the inspection failed or timed out, the next listing retries it.
         let Ok(Ok((old, image))) = described else {
             return (remedy, String::new());
         };
-        let advice =
-            match run_line::replacement(&old, &image, correction, self.config.naming.label()) {
-                Ok(line) => (format!("{remedy}; files outside of volumes are lost"), line),
-                Err(setting) => (
-                    format!("{remedy}, and keep this setting: {setting}"),
-                    String::new(),
-                ),
-            };
+        let advice = match run_command::recreate_command(
+            &old,
+            &image,
+            correction,
+            self.config.naming.label(),
+        ) {
+            Ok(line) => (format!("{remedy}; files outside of volumes are lost"), line),
+            Err(setting) => (
+                format!("{remedy}, and keep this setting: {setting}"),
+                String::new(),
+            ),
+        };
         self.tracked.entry(&container.id).advice = Some((key, advice.clone()));
         advice
     }
 
     /// Returns a diagnostic for environment variables that were meant as labels. Only containers
     /// that lack a name or a service port are inspected, and only once.
-    pub(super) async fn misplaced_variables(&mut self, container: &Container) -> Option<Remark> {
+    pub(super) async fn misplaced_variables(
+        &mut self,
+        container: &Container,
+    ) -> Option<Diagnostic> {
         let is_named = self.config.naming.name(container) != container.image();
         let has_ports = container.has_port_labels() || project::name(container).is_some();
         if (is_named && has_ports) || labels::is_hidden(container) {
@@ -97,7 +104,7 @@ impl DockerWatcher {
             let described = timeout_at(self.describe_until, request).await.ok()?.ok()?;
             *known = Some(variables::select(&described.config.env));
         }
-        variables::mistake(container, known.as_ref()?, &self.config.naming)
+        variables::diagnose(container, known.as_ref()?, &self.config.naming)
     }
 
     /// On a start event, records whether Docker's restart policy caused it. The exit event cannot
@@ -130,7 +137,7 @@ impl DockerWatcher {
 
     /// Whether the container may have exited since it was listed, in which case a failed connection
     /// says nothing about its network.
-    pub(super) async fn may_have_ended(&self, id: &str) -> bool {
+    pub(super) async fn may_have_exited(&self, id: &str) -> bool {
         if self.is_restarting(id) {
             return true;
         }
@@ -168,7 +175,9 @@ impl DockerWatcher {
         let summary = format!("container {subject} of service {service:?} exits and is restarted");
         let problem = Problem::warning("check", summary).about(id);
         let exit = describe_exit(code, self.tracked.entry(id).is_out_of_memory);
-        let problem = problem.because(format!("it {exit}")).run(logs(container));
+        let problem = problem
+            .because(format!("it {exit}"))
+            .run(logs_command(container));
         self.tracked.entry(id).restart = Some((Instant::now() + LOOP_OVER_AFTER, problem));
         self.publish_exits();
     }
@@ -189,7 +198,7 @@ impl DockerWatcher {
                     "start a new container; otherwise this problem \
                      clears an hour after the crash",
                 ),
-                None => problem.run(format!("docker start {}", shell_word(name))),
+                None => problem.run(format!("docker start {}", shell_quote(name))),
             })
         });
         let restarts = self
@@ -208,11 +217,11 @@ impl DockerWatcher {
         let containers = instances
             .filter(|instance| instance.crash.is_none() && labels::is_named(instance))
             .filter_map(|instance| Some((&*instance.service.name, instance.project.as_deref()?)));
-        let mut problems = compose::shared_services(containers);
-        problems.extend(self.unread_choices());
-        problems.extend(self.hidden_sockets());
+        let mut problems = compose::shared_service_warnings(containers);
+        problems.extend(self.placement_read_problem());
+        problems.extend(self.hidden_sockets_problem());
         self.projects.set(problems);
-        let projects = self.spread.facts();
+        let projects = self.compose_projects.local_projects();
         let instances = self.announced.values();
         let unshared = instances
             .filter(|instance| instance.crash.is_none() && !instance.service.traits.is_in_project())
@@ -235,8 +244,8 @@ pub(super) fn warning(container: &Container, fault: &str) -> Problem {
 }
 
 /// Combines a container's diagnostics into one problem, without a remedy; `None` if there are none.
-pub(super) fn mistakes(container: &Container, remarks: &[Remark]) -> Option<Problem> {
-    let truncated = |remark: &Remark| remark.text.chars().take(MISTAKE_CHARS_MAX).collect();
+pub(super) fn config_problem(container: &Container, remarks: &[Diagnostic]) -> Option<Problem> {
+    let truncated = |remark: &Diagnostic| remark.text.chars().take(MISTAKE_CHARS_MAX).collect();
     let texts: Vec<String> = remarks.iter().take(MISTAKES_MAX).map(truncated).collect();
     // The details are confidential: a diagnostic may quote `HealthCheckArgs`, and the remedy
     // repeats the container's whole configuration.
@@ -245,7 +254,11 @@ pub(super) fn mistakes(container: &Container, remarks: &[Remark]) -> Option<Prob
 }
 
 /// The problem of a container with [`labels::unpublishable_ports`] on a host without tunnels.
-pub(super) fn needs_tunnel(container: &Container, port: u16, advertise_ip: IpAddr) -> Problem {
+pub(super) fn needs_tunnel_problem(
+    container: &Container,
+    port: u16,
+    advertise_ip: IpAddr,
+) -> Problem {
     warning(container, &format!("other hosts cannot reach its port {port}"))
         .because(format!(
             "its network does not publish it at {advertise_ip}, this host's address, and without a gossip key there \
@@ -256,6 +269,6 @@ pub(super) fn needs_tunnel(container: &Container, port: u16, advertise_ip: IpAdd
 }
 
 /// The command that shows the log of a container.
-pub(super) fn logs(container: &Container) -> String {
-    format!("docker logs {}", shell_word(container.display_name()))
+pub(super) fn logs_command(container: &Container) -> String {
+    format!("docker logs {}", shell_quote(container.display_name()))
 }

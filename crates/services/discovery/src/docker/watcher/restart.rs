@@ -8,10 +8,10 @@
 
 use std::{collections::BTreeMap, mem, time::Duration};
 
-use catalog::Residence;
+use catalog::AddressOwnership;
 use docker::{EngineEndpoint, EngineError};
 use hyper::StatusCode;
-use sys::text::counted;
+use sys::text::pluralize;
 use tokio::time::Instant;
 
 use super::{DockerWatcher, SessionEnd};
@@ -24,7 +24,7 @@ const STARTING_AFTER: Duration = Duration::from_millis(200);
 
 /// Progress of the restart of a daemon that reassigns its containers' ports.
 #[derive(Debug)]
-pub(super) enum Restart {
+pub(super) enum DaemonRestart {
     /// The daemon has not exited.
     None,
     /// The daemon has exited, but its containers are still running.
@@ -37,7 +37,7 @@ pub(super) enum Restart {
 impl DockerWatcher {
     /// Records that the daemon has exited, if `error` shows that. If it exited while starting,
     /// announces the withdrawn instances again.
-    pub(super) async fn note_end(&mut self, error: &EngineError) -> Result<(), SessionEnd> {
+    pub(super) async fn note_daemon_exit(&mut self, error: &EngineError) -> Result<(), SessionEnd> {
         // A daemon that hangs or returns an error has not exited.
         let has_ended = matches!(
             error,
@@ -51,14 +51,16 @@ impl DockerWatcher {
         let stopping = self
             .announced
             .keys()
-            .filter(|id| self.is_stopping(id) && !self.is_seen_stopping(id));
+            .filter(|id| self.is_stopping(id) && !self.is_stopping_observably(id));
         for id in stopping.cloned().collect::<Vec<_>>() {
             self.withdraw(&id).await?;
         }
-        if !self.client.renews_ports() {
+        if !self.client.reassigns_ports_on_restart() {
             return Ok(());
         }
-        if let Restart::Starting(withdrawn) = mem::replace(&mut self.restart, Restart::Awaited) {
+        if let DaemonRestart::Starting(withdrawn) =
+            mem::replace(&mut self.restart, DaemonRestart::Awaited)
+        {
             self.announced = withdrawn;
             self.publish();
             for instance in self.announced.values() {
@@ -70,13 +72,13 @@ impl DockerWatcher {
 
     /// Whether a container is stopping and its exit can be detected through the kernel. It may
     /// serve until then.
-    fn is_seen_stopping(&self, id: &str) -> bool {
+    fn is_stopping_observably(&self, id: &str) -> bool {
         self.is_stopping(id)
-            && self.announced_private().any(|(other, private)| {
+            && self.announced_private_ports().any(|(other, private)| {
                 other == id
                     && matches!(
                         private.residence,
-                        Residence::Known {
+                        AddressOwnership::Known {
                             process: Some(_),
                             ..
                         }
@@ -86,38 +88,41 @@ impl DockerWatcher {
 
     /// Withdraws a container for which no exit event arrived.
     pub(super) async fn withdraw(&mut self, id: &str) -> Result<(), SessionEnd> {
-        self.tracked.entry(id).ended(Instant::now());
+        self.tracked.entry(id).on_exit(Instant::now());
         self.delete(id).await
     }
 
     /// While a daemon restart is expected, withdraws all instances if the daemon accepts a ping but
     /// does not respond.
     pub(super) async fn await_restart(&mut self) -> Result<(), SessionEnd> {
-        if !matches!(self.restart, Restart::Awaited) {
+        if !matches!(self.restart, DaemonRestart::Awaited) {
             return Ok(());
         }
         match self.client.ping(STARTING_AFTER).await {
             // With socket activation, a request also waits while the old engine still stops its containers.
             Err(EngineError::Timeout(_))
-                if !self.announced.keys().any(|id| self.is_seen_stopping(id)) => {}
+                if !self
+                    .announced
+                    .keys()
+                    .any(|id| self.is_stopping_observably(id)) => {}
             result => return Ok(result?),
         }
         let withdrawn = mem::take(&mut self.announced);
         tracing::info!(
             endpoint = %self.config.endpoint,
-            "docker engine starting: withdrawing {} until it lists its containers", counted(withdrawn.len(), "instance")
+            "docker engine starting: withdrawing {} until it lists its containers", pluralize(withdrawn.len(), "instance")
         );
         self.publish();
         for id in withdrawn.keys().cloned() {
             self.send(SourceEvent::Delete { id }).await?;
         }
-        self.restart = Restart::Starting(withdrawn);
+        self.restart = DaemonRestart::Starting(withdrawn);
         Ok(())
     }
 
     /// Whether to retry without backoff: either the attempt already waited for a timeout, or the
     /// local socket has no daemon and a new one must be noticed at once.
-    pub(super) fn retries_at_once(&self, error: &EngineError) -> bool {
+    pub(super) fn skips_backoff(&self, error: &EngineError) -> bool {
         let is_absent = match error {
             EngineError::Timeout(_) => return true,
             EngineError::Connect(_) => true,

@@ -5,13 +5,13 @@ use std::{collections::BTreeSet, time::Duration};
 use docker::Container;
 use net::container_sockets::HOST_PROC;
 use problem::Problem;
-use sys::text::at_most;
+use sys::text::format_list_up_to;
 use tokio::time::Instant;
 
 use super::{
     super::{
         labels,
-        observation::{Observation, Visibility},
+        observation::{SocketObserver, Visibility},
         project,
     },
     DockerWatcher, SessionEnd,
@@ -38,7 +38,7 @@ impl DockerWatcher {
             .try_inspect(id)
             .await
             .and_then(|inspected| inspected.process);
-        let observation = Observation::new(id, process, container.is_new(), Instant::now());
+        let observation = SocketObserver::new(id, process, container.is_new(), Instant::now());
         self.tracked.entry(id).observation = poll(vec![observation]).await.pop();
         self.schedule_poll();
     }
@@ -58,7 +58,7 @@ impl DockerWatcher {
         });
         if !observation.has_listened
             && instance.check.kind.is_none()
-            && self.spread.is_portless(container)
+            && self.compose_projects.is_portless(container)
         {
             instance.container_ports.clear();
         }
@@ -94,7 +94,7 @@ impl DockerWatcher {
         let now = Instant::now();
         let all = self.observations().map(|(_, observation)| observation);
         let mut due = Vec::from_iter(all.filter(|observation| observation.due_at <= now).cloned());
-        self.turns.assign(&mut due, now);
+        self.forced_reads.assign(&mut due, now);
         for polled in poll(due).await {
             let Some(known) = &mut self.tracked.entry(&polled.id).observation else {
                 continue;
@@ -111,7 +111,7 @@ impl DockerWatcher {
     }
 
     /// Returns a problem if the agent cannot see the processes of some containers.
-    pub(super) fn hidden_sockets(&self) -> Option<Problem> {
+    pub(super) fn hidden_sockets_problem(&self) -> Option<Problem> {
         let hidden = self
             .observations()
             .filter(|(_, observation)| observation.visibility == Visibility::Hidden);
@@ -133,14 +133,14 @@ impl DockerWatcher {
         )
         .because(format!(
             "the agent does not see the processes of {}",
-            at_most(&services, SERVICES_MAX)
+            format_list_up_to(&services, SERVICES_MAX)
         ))
         .fix(format!("{remedy}, or list all other ports under `expose:`"));
         Some(problem)
     }
 
     /// All observations, with the short IDs of their containers.
-    fn observations(&self) -> impl Iterator<Item = (&str, &Observation)> {
+    fn observations(&self) -> impl Iterator<Item = (&str, &SocketObserver)> {
         self.tracked
             .iter()
             .filter_map(|(id, tracked)| Some((id, tracked.observation.as_ref()?)))
@@ -149,7 +149,7 @@ impl DockerWatcher {
 
 /// Polls the containers on a blocking thread until [`BATCH_TIME`] is used up, and at least the
 /// first one.
-async fn poll(mut observations: Vec<Observation>) -> Vec<Observation> {
+async fn poll(mut observations: Vec<SocketObserver>) -> Vec<SocketObserver> {
     let now = Instant::now();
     let polled = sys::task::spawn_blocking(move || {
         let start = std::time::Instant::now();

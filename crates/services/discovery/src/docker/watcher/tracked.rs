@@ -1,7 +1,7 @@
 //! The watcher's per-container state. Pure.
 //!
-//! The state is updated as a whole when its container has [started](Tracked::started), has
-//! [exited](Tracked::ended) or is [listed](Tracked::listed). It is dropped when a listing no longer
+//! The state is updated as a whole when its container has [started](TrackedContainer::on_start), has
+//! [exited](TrackedContainer::on_exit) or is [listed](TrackedContainer::apply_listing). It is dropped when a listing no longer
 //! has the container.
 //!
 //! Docker sends an exit event before its listings reflect the exit, and listings never show a stop
@@ -19,7 +19,7 @@ use problem::Problem;
 use tokio::time::Instant;
 
 use super::{
-    super::{labels::variables::Variables, observation::Observation},
+    super::{labels::variables::Variables, observation::SocketObserver},
     isolation::PrivatePorts,
 };
 use crate::EngineHealth;
@@ -33,11 +33,11 @@ pub(super) struct ContainerId(String);
 
 /// The tracked state of all containers. Its methods accept both full and short IDs.
 #[derive(Debug, Default)]
-pub(super) struct TrackedContainers(BTreeMap<ContainerId, Tracked>);
+pub(super) struct TrackedContainers(BTreeMap<ContainerId, TrackedContainer>);
 
 /// The tracked state of one container.
 #[derive(Debug, Default)]
-pub(super) struct Tracked {
+pub(super) struct TrackedContainer {
     /// State from an event that listings may not reflect yet, and the time at which it expires.
     event_override: Option<(EventOverride, Instant)>,
     /// Whether the container was stopped deliberately, so that its exit is not a crash.
@@ -51,7 +51,7 @@ pub(super) struct Tracked {
     /// report.
     pub(super) restart: Option<(Instant, Problem)>,
     /// The cached remedy and fix command, which took an inspection to build.
-    pub(super) advice: Option<KnownAdvice>,
+    pub(super) advice: Option<CachedAdvice>,
     /// The environment variables that resemble labels; `None` until inspected.
     pub(super) variables: Option<Variables>,
     /// For a one-off container, whether it has its service's name as a network alias; `None` until
@@ -64,11 +64,11 @@ pub(super) struct Tracked {
     /// How the private ports of the current run are reached.
     pub(super) private: Option<PrivatePorts>,
     /// The listening sockets of the current run, if the container is part of a project.
-    pub(super) observation: Option<Observation>,
+    pub(super) observation: Option<SocketObserver>,
 }
 
 /// `((subject, correction), (remedy, command))`: a cache key and the advice cached for it.
-pub(super) type KnownAdvice = ((String, String), (String, String));
+pub(super) type CachedAdvice = ((String, String), (String, String));
 
 /// State of a container, as an event reported it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,7 +97,7 @@ pub(super) enum KnownHealth {
 
 /// State of a container in a complete listing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Listed {
+pub(super) enum ListedState {
     /// The container is running, paused or restarting.
     Running {
         /// Whether the listing includes the health check result.
@@ -116,7 +116,7 @@ pub(super) enum Contradiction {
 }
 
 impl ContainerId {
-    pub(super) fn of(id: &str) -> Self {
+    pub(super) fn new(id: &str) -> Self {
         Self(short_id(id).to_owned())
     }
 
@@ -132,17 +132,17 @@ impl Borrow<str> for ContainerId {
 }
 
 impl TrackedContainers {
-    pub(super) fn get(&self, id: &str) -> Option<&Tracked> {
+    pub(super) fn get(&self, id: &str) -> Option<&TrackedContainer> {
         self.0.get(short_id(id))
     }
 
     /// Returns a container's state, creating it if needed.
-    pub(super) fn entry(&mut self, id: &str) -> &mut Tracked {
-        self.0.entry(ContainerId::of(id)).or_default()
+    pub(super) fn entry(&mut self, id: &str) -> &mut TrackedContainer {
+        self.0.entry(ContainerId::new(id)).or_default()
     }
 
     /// All records, with their short IDs.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&str, &Tracked)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&str, &TrackedContainer)> {
         self.0.iter().map(|(id, tracked)| (id.as_str(), tracked))
     }
 
@@ -153,14 +153,17 @@ impl TrackedContainers {
 
     /// Time at which the next state from an event expires, so that a listing is needed.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.0.values().filter_map(Tracked::override_end).min()
+        self.0
+            .values()
+            .filter_map(TrackedContainer::override_end)
+            .min()
     }
 
     /// Applies a full listing, keyed by short ID. Returns the containers for which it contradicts
     /// an event.
-    pub(super) fn listed(
+    pub(super) fn apply_listing(
         &mut self,
-        listing: &BTreeMap<&str, Listed>,
+        listing: &BTreeMap<&str, ListedState>,
         now: Instant,
     ) -> Vec<(ContainerId, Contradiction)> {
         let mut contradictions = Vec::new();
@@ -168,7 +171,7 @@ impl TrackedContainers {
             let Some(listed) = listing.get(id.as_str()) else {
                 return false;
             };
-            let contradiction = tracked.listed(*listed, now);
+            let contradiction = tracked.apply_listing(*listed, now);
             contradictions.extend(contradiction.map(|kind| (id.clone(), kind)));
             true
         });
@@ -176,10 +179,10 @@ impl TrackedContainers {
     }
 }
 
-impl Tracked {
+impl TrackedContainer {
     /// Resets the state for a new run. Keeps the restart loop, and the time at which the container
     /// joined its networks just before.
-    pub(super) fn started(&mut self) {
+    pub(super) fn on_start(&mut self) {
         self.event_override = None;
         self.is_stopped = false;
         self.exit_code = 0;
@@ -190,7 +193,7 @@ impl Tracked {
     }
 
     /// Records an exit event.
-    pub(super) fn ended(&mut self, now: Instant) {
+    pub(super) fn on_exit(&mut self, now: Instant) {
         self.is_stopped |= self.is_stopping(now);
         self.event_override = Some((EventOverride::Ended, now + SETTLED_AFTER));
         self.health = KnownHealth::Unknown;
@@ -200,9 +203,9 @@ impl Tracked {
     }
 
     /// Applies a listing made now.
-    fn listed(&mut self, listed: Listed, now: Instant) -> Option<Contradiction> {
+    fn apply_listing(&mut self, listed: ListedState, now: Instant) -> Option<Contradiction> {
         let in_effect = self.event_override(now);
-        let Listed::Running { has_health } = listed else {
+        let ListedState::Running { has_health } = listed else {
             *self = Self {
                 is_stopped: self.is_stopped || self.is_stopping(now),
                 // Keep this, as the container may be about to start.
@@ -277,26 +280,26 @@ mod tests {
 
     use super::*;
 
-    const RUNNING: Listed = Listed::Running { has_health: true };
+    const RUNNING: ListedState = ListedState::Running { has_health: true };
 
     #[test]
     fn end_overrides_listings_until_they_must_reflect_it() {
         let now = Instant::now();
-        let mut tracked = Tracked::default();
-        tracked.ended(now);
+        let mut tracked = TrackedContainer::default();
+        tracked.on_exit(now);
         assert_eq!(tracked.override_end(), Some(now + SETTLED_AFTER));
-        assert_eq!(tracked.listed(RUNNING, now), None);
+        assert_eq!(tracked.apply_listing(RUNNING, now), None);
         assert_eq!(tracked.event_override(now), Some(EventOverride::Ended));
         let later = now + SETTLED_AFTER;
         assert_eq!(tracked.event_override(later), None);
-        let contradiction = tracked.listed(RUNNING, later);
+        let contradiction = tracked.apply_listing(RUNNING, later);
         assert_eq!(contradiction, Some(Contradiction::StillListed));
         assert_eq!(tracked.override_end(), None);
-        tracked.ended(later);
-        assert_eq!(tracked.listed(Listed::Stopped, later), None);
+        tracked.on_exit(later);
+        assert_eq!(tracked.apply_listing(ListedState::Stopped, later), None);
         assert_eq!(tracked.override_end(), None);
-        tracked.ended(later);
-        tracked.started();
+        tracked.on_exit(later);
+        tracked.on_start();
         assert_eq!(tracked.event_override(later), None);
     }
 
@@ -304,14 +307,14 @@ mod tests {
     fn stop_signal_overrides_listings_for_the_grace_period() {
         let now = Instant::now();
         let until = now + Duration::from_secs(15);
-        let mut tracked = Tracked::default();
+        let mut tracked = TrackedContainer::default();
         tracked.set_stopping(until);
         tracked.set_paused(true, now);
         tracked.set_paused(false, now);
         let late = now + Duration::from_secs(14);
-        assert_eq!(tracked.listed(RUNNING, late), None);
+        assert_eq!(tracked.apply_listing(RUNNING, late), None);
         assert_eq!(tracked.event_override(late), Some(EventOverride::Stopping));
-        let contradiction = tracked.listed(RUNNING, until);
+        let contradiction = tracked.apply_listing(RUNNING, until);
         assert_eq!(contradiction, Some(Contradiction::Survived));
         assert_eq!(tracked.event_override(until), None);
         assert!(!tracked.is_stopped);
@@ -320,11 +323,12 @@ mod tests {
     #[test]
     fn end_after_a_stop_signal_is_a_stop_by_event_or_listing() {
         let now = Instant::now();
-        let ends: [fn(&mut Tracked, Instant); 2] = [Tracked::ended, |tracked, now| {
-            assert_eq!(tracked.listed(Listed::Stopped, now), None);
-        }];
+        let ends: [fn(&mut TrackedContainer, Instant); 2] =
+            [TrackedContainer::on_exit, |tracked, now| {
+                assert_eq!(tracked.apply_listing(ListedState::Stopped, now), None);
+            }];
         for end in ends {
-            let mut tracked = Tracked::default();
+            let mut tracked = TrackedContainer::default();
             end(&mut tracked, now);
             assert!(!tracked.is_stopped);
             tracked.set_stopping(now + Duration::from_secs(15));
@@ -346,17 +350,17 @@ mod tests {
                 let id = if is_full { &ids[index] } else { short_id(&ids[index]) };
                 let tracked = containers.entry(id);
                 match event {
-                    0 => tracked.started(),
-                    1 => tracked.ended(now),
+                    0 => tracked.on_start(),
+                    1 => tracked.on_exit(now),
                     2 => tracked.set_paused(true, now),
                     3 => tracked.set_stopping(now + SETTLED_AFTER),
                     _ => tracked.connected_at = Some(SystemTime::UNIX_EPOCH),
                 }
             }
-            let state = |runs| if runs { RUNNING } else { Listed::Stopped };
+            let state = |runs| if runs { RUNNING } else { ListedState::Stopped };
             let listing = listed.iter().map(|(index, runs)| (short_id(&ids[*index]), state(*runs)));
             let listing: BTreeMap<_, _> = listing.collect();
-            containers.listed(&listing, now);
+            containers.apply_listing(&listing, now);
             for (id, tracked) in containers.iter() {
                 prop_assert!(listing.contains_key(id));
                 prop_assert!(listing[id] == RUNNING || tracked.override_end().is_none());

@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::symlink, path::PathBuf};
 
 use super::{
     super::{
-        Access,
+        ApiAccess,
         access::CredentialCache,
         tests::{Server, count_instances},
     },
@@ -40,7 +40,7 @@ async fn read(path: &Path) -> Result<ClusterCredentials, String> {
 
 /// Lists the cluster of a kubeconfig, and returns the number of instances.
 async fn list(path: &Path) -> Result<usize, String> {
-    count_instances(Access::Kubeconfig(path.to_owned())).await
+    count_instances(ApiAccess::Kubeconfig(path.to_owned())).await
 }
 
 /// Starts a server that requires this token, and returns its port.
@@ -207,7 +207,7 @@ async fn exec_plugin_runs_again_after_a_change_or_expiry() {
     let user = |end: &str| json!({ "exec": { "command": "sh", "args": ["-c", script, runs], "env": [{ "name": "END", "value": end }] } });
     let cluster = json!({ "server": "https://10.0.0.2" });
     let path = write(directory.path(), &cluster, &user("2999-01-01T00:00:00Z"));
-    let cache = CredentialCache::new(Access::Kubeconfig(path));
+    let cache = CredentialCache::new(ApiAccess::Kubeconfig(path));
     let runs = async || {
         let credentials = cache.current().await.unwrap();
         cache.discard(&credentials, false).await;

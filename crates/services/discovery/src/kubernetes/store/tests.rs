@@ -80,7 +80,7 @@ fn pod_is_announced_at_its_node_ports() {
         port: 30020,
         service_port: 10020,
         ip: "10.30.0.4".to_owned(),
-        access: catalog::Access::Public,
+        access: catalog::PortAccess::Public,
         claim_state: catalog::ClaimState::Holding,
     };
     assert_eq!(service.ports.as_deref(), Some(&[port][..]));
@@ -173,7 +173,7 @@ fn sends_only_relevant_changes() {
 
     let update = store.apply_pod(Event::Apply(pod("b", |_| {})));
     assert!(matches!(&update.events[..], [SourceEvent::Apply(new)] if new.service.id == "b"));
-    assert_eq!(store.instances(), 2);
+    assert_eq!(store.instance_count(), 2);
     let leaving = pod("b", |pod| {
         pod["metadata"]["deletionTimestamp"] = "now".into();
     });
@@ -192,7 +192,7 @@ fn sends_only_relevant_changes() {
     store.apply_pod(Event::Init);
     let update = store.apply_pod(Event::InitDone);
     assert_eq!(update.events, [SourceEvent::Init, SourceEvent::InitDone]);
-    assert_eq!(store.instances(), 0);
+    assert_eq!(store.instance_count(), 0);
 }
 
 /// Returns the instance and diagnostics of the recorded pod `web-0`, with this recorded Service and
@@ -317,5 +317,5 @@ fn annotations_set_the_balancing() {
     let (_, update) = store(None, vec![annotated]);
     let traits = &announced(&update)[0].service.traits;
     assert_eq!(traits.sticky().unwrap().to_string(), "header:x-user");
-    assert!(traits.is_backup() && traits.closes());
+    assert!(traits.is_backup() && traits.closes_connections());
 }

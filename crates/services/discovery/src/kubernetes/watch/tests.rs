@@ -42,7 +42,7 @@ fn line(kind: &str, name: &str, version: u32) -> String {
 }
 
 fn drain(list_watch: &mut ListWatch<Node>) -> Vec<String> {
-    let events = std::iter::from_fn(|| list_watch.event());
+    let events = std::iter::from_fn(|| list_watch.pop_event());
     let lines = events.map(|event| match event {
         Event::Init => "init".to_owned(),
         Event::InitApply(node) => format!("listed {}", node.key),
@@ -132,7 +132,7 @@ fn follows_recorded_pod_lifecycle() {
     list_watch.start_watch();
     list_watch.receive(life.as_bytes()).unwrap();
     let mut states = Vec::new();
-    while let Some(event) = list_watch.event() {
+    while let Some(event) = list_watch.pop_event() {
         states.push(match event {
             Event::Apply(pod) => match pod.value.state {
                 PodState::Ready => "ready",
@@ -186,7 +186,7 @@ fn bookmark_advances_the_version_without_an_event() {
     list_watch
         .receive(line("BOOKMARK", "", 70).as_bytes())
         .unwrap();
-    assert!(list_watch.event().is_none());
+    assert!(list_watch.pop_event().is_none());
     assert_eq!(position(&list_watch).as_deref(), Some("70"));
 }
 

@@ -20,7 +20,7 @@ fn container(ports: &[(&str, u16, u16, u16)], kind: Option<&str>, args: &str) ->
         port: *port,
         service_port: *service_port,
         ip: if ip.is_empty() { "10.20.0.11" } else { ip }.to_owned(),
-        access: catalog::Access::Public,
+        access: catalog::PortAccess::Public,
         claim_state: catalog::ClaimState::Holding,
     });
     let bindings = ports.iter().map(|(ip, port, container_port, _)| Binding {
@@ -169,7 +169,7 @@ fn with_private(mut instance: Instance) -> Instance {
         port: 80,
         service_port: 9500,
         ip: "172.17.0.2".to_owned(),
-        access: catalog::Access::Local,
+        access: catalog::PortAccess::Local,
         claim_state: catalog::ClaimState::Holding,
     });
     instance

@@ -22,7 +22,7 @@ async fn play(engine: &mut Engine, script: &str) {
         let result = match answer {
             "ok" => Ok(ProbeSuccess::default()),
             "refused" => Err(failure()),
-            "closed" => Err(HttpError::Answer { url, reason: text }.into()),
+            "closed" => Err(HttpError::InvalidResponse { url, reason: text }.into()),
             "greeting" => Err(HttpError::OtherProtocol { url }.into()),
             status => Err(ProbeFailure::Status {
                 url,

@@ -22,7 +22,7 @@ fn port_passes_on_a_minute_after_its_holder_has_ended() {
 
 #[test]
 fn reservation_does_not_hold_back_the_same_program_under_a_new_name() {
-    use Program::{Named, Static};
+    use Workload::{Named, Static};
     let former = |real_port| instance("here", "old-1", "old", 1, &[(80, real_port)]);
     let [first, second, other] = [
         ["web-1", "shop/web"],
@@ -51,7 +51,7 @@ fn reservation_does_not_hold_back_the_same_program_under_a_new_name() {
             agent.local_claims.note_end(&former, was, agent.now());
             agent.see(Status::Alive, ended(former.clone()));
             let web = web();
-            let own = Contender {
+            let own = LocalClaimant {
                 program: is,
                 ..contender(&web, Passed)
             };
@@ -75,11 +75,11 @@ fn waiting_rival_of_this_host_does_not_overtake_a_renamed_program() {
     );
     agent
         .local_claims
-        .note_end(&former, Program::Static, agent.now());
+        .note_end(&former, Workload::Static, agent.now());
     agent.see(Status::Alive, ended(former));
     let web = web();
-    let own = Contender {
-        program: Program::Static,
+    let own = LocalClaimant {
+        program: Workload::Static,
         ..contender(&web, Passed)
     };
     assert_eq!(agent.decide_for(own, &[]), Holding);
@@ -94,11 +94,11 @@ fn renamed_program_waits_for_the_reservation_of_a_third_service() {
     agent.see(Status::Alive, ended(wiki()));
     agent
         .local_claims
-        .note_end(&former, Program::Static, agent.now());
+        .note_end(&former, Workload::Static, agent.now());
     agent.see(Status::Alive, ended(former));
     let web = web();
-    let own = Contender {
-        program: Program::Static,
+    let own = LocalClaimant {
+        program: Workload::Static,
         ..contender(&web, Passed)
     };
     assert_eq!(agent.decide_for(own, &[]), Waiting);

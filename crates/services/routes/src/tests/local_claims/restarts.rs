@@ -26,7 +26,7 @@ fn agent_resumes_from_its_record_and_its_file() {
         (Some(over_udp(web())), None, Untried),
     ] {
         let web = web();
-        let own = Contender {
+        let own = LocalClaimant {
             announced: announced.as_ref(),
             ..contender(&web, Pending)
         };
@@ -54,7 +54,7 @@ fn instance_with_an_unknown_past_contends_by_age_with_a_possible_junior() {
         (false, None, wiki(), true, Waiting),
     ] {
         let mut agent = Agent::new();
-        let own = Contender {
+        let own = LocalClaimant {
             is_found_at_start,
             announced,
             ..contender(&web, Passed)

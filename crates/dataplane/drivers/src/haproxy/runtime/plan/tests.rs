@@ -74,7 +74,7 @@ fn observed() -> impl Strategy<Value = ObservedState> {
     );
     (ports, strays, pools).prop_map(|(ports, strays, pools)| ObservedState {
         ports,
-        strays,
+        invalid_entries: strays,
         pools,
     })
 }
@@ -124,15 +124,15 @@ proptest! {
             }
         }
         prop_assert!(after.ports.keys().all(|port| wanted.contains_key(port)));
-        prop_assert!(after.strays.is_empty());
+        prop_assert!(after.invalid_entries.is_empty());
         let second = plan(&after, &wanted);
         prop_assert_eq!(second.changes, vec![]);
         // The remaining servers are deleted as soon as their connections have ended.
-        for command in &second.cleaning {
+        for command in &second.cleanup {
             after.apply(command);
         }
         let third = plan(&after, &wanted);
-        prop_assert_eq!(third.cleaning, vec![]);
+        prop_assert_eq!(third.cleanup, vec![]);
         prop_assert_eq!(&third.unplaced, &first.unplaced);
         let is_ready = |server: &ObservedServer| server.state == ServerState::Ready;
         prop_assert!(after.pools.values().flat_map(BTreeMap::values).all(is_ready));
@@ -163,12 +163,12 @@ proptest! {
     fn unchanged_server_gets_no_command(before in desired_backends(), wanted in desired_backends()) {
         let observed = expected_state(&ObservedState::default(), &before, Pool::all(6, 6));
         let plan = plan(&observed, &wanted);
-        let commands: String = plan.changes.iter().chain(&plan.cleaning).map(|command| format!("{command}  \n")).collect();
+        let commands: String = plan.changes.iter().chain(&plan.cleanup).map(|command| format!("{command}  \n")).collect();
         for (port, desired_backend) in &wanted {
             let Some(old) = before.get(port).filter(|old| old.kind == desired_backend.kind) else { continue };
             let pool: Pool = observed.ports[port].first().unwrap().parse().unwrap();
             for target in old.targets.intersection(&desired_backend.targets) {
-                let (name, _) = find(&observed.pools[&pool], target).unwrap();
+                let (name, _) = find_server(&observed.pools[&pool], target).unwrap();
                 let server = format!(" {pool}/{name} ");
                 prop_assert!(!commands.contains(&server), "{}", commands);
             }
@@ -180,7 +180,7 @@ proptest! {
     #[test]
     fn server_name_is_always_one_word(hostname in any::<String>(), id in any::<String>()) {
         let endpoint = Endpoint { hostname, id, address: ([10, 0, 0, 1], 80).into(), weight: 7, tunnel: None, residence: None };
-        let name = super::target(&endpoint).name;
+        let name = desired_server(&endpoint).name;
         prop_assert!(name.len() <= NAME_BYTES_MAX);
         prop_assert!(name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-'));
         let pool = Pool { kind: PoolKind::Http, number: 7 };
@@ -204,7 +204,7 @@ fn shared_address_is_one_server_with_the_largest_weight() {
         weight: 30,
     };
     let targets = BTreeSet::from([target("node-a", 1), target("node-b", 2)]);
-    assert_eq!(wanted(&routes)[&80].targets, targets);
+    assert_eq!(to_desired_backends(&routes)[&80].targets, targets);
 }
 
 #[test]
@@ -234,7 +234,7 @@ fn returning_endpoint_is_enabled_while_it_drains() {
     let name = || "node-a-1".to_owned();
     assert_eq!(leaving.changes, [RuntimeCommand::Disable(pool, name())]);
     assert_eq!(
-        leaving.cleaning,
+        leaving.cleanup,
         [RuntimeCommand::DeleteServer(pool, name())]
     );
     observed.apply(&leaving.changes[0]);

@@ -21,7 +21,7 @@ use crate::builtin::tcp::copy::{self, CopyError};
 #[derive(Debug)]
 pub(super) struct BodyRelay {
     left: Remaining,
-    form: BodyEncoding,
+    encoding: BodyEncoding,
     /// Bytes of data so far, without framing.
     pub(super) data_bytes: u64,
     /// Trailers that were received and not written.
@@ -46,13 +46,13 @@ impl BodyRelay {
         };
         Self {
             left,
-            form,
+            encoding: form,
             data_bytes: 0,
             trailers: Vec::new(),
         }
     }
 
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_finished(&self) -> bool {
         matches!(self.left, Remaining::Nothing)
     }
 
@@ -73,12 +73,12 @@ impl BodyRelay {
                     usize::try_from(*left).map_or(bytes.len(), |left| left.min(bytes.len()));
                 out.extend_from_slice(&bytes[..count]);
                 read_buffer.consume(count);
-                self.moved(count as u64);
+                self.record_relayed(count as u64);
             }
             Remaining::Chunks(chunks) => {
-                let count = chunks.advance(bytes, self.form, out)?;
+                let count = chunks.advance(bytes, self.encoding, out)?;
                 self.data_bytes = chunks.data_bytes;
-                if chunks.is_over()
+                if chunks.is_finished()
                     && let Remaining::Chunks(chunks) =
                         std::mem::replace(&mut self.left, Remaining::Nothing)
                 {
@@ -88,7 +88,7 @@ impl BodyRelay {
             }
             Remaining::UntilEnd => {
                 let count = bytes.len();
-                self.form.write_data(out, bytes);
+                self.encoding.write_data(out, bytes);
                 read_buffer.consume(count);
                 self.data_bytes += count as u64;
             }
@@ -104,7 +104,7 @@ impl BodyRelay {
         out: &mut Vec<u8>,
     ) -> Poll<io::Result<()>> {
         if from.buffer.is_empty() && ready!(from.poll_fill(cx, true))? == 0 {
-            return Poll::Ready(self.end(out));
+            return Poll::Ready(self.handle_eof(out));
         }
         Poll::Ready(self.advance(from.buffer, out).map_err(io::Error::other))
     }
@@ -124,10 +124,10 @@ impl BodyRelay {
             to.write(out).await.map_err(CopyError::To)?;
             on_sent(out.len());
             out.clear();
-            if self.is_over() {
+            if self.is_finished() {
                 return Ok(());
             }
-            let Some(most) = self.unparsed_bytes().filter(|_| from.buffer.is_empty()) else {
+            let Some(most) = self.passthrough_bytes().filter(|_| from.buffer.is_empty()) else {
                 let advancing = poll_fn(|cx| self.poll_advance(cx, from, out));
                 advancing.await.map_err(CopyError::From)?;
                 continue;
@@ -140,10 +140,10 @@ impl BodyRelay {
             from.half.acknowledge();
             let mut left = most;
             let copied = copy::copy_up_to(from.half, to.half, &mut left, moved).await;
-            self.moved(most - left);
+            self.record_relayed(most - left);
             copied?;
             if left > 0 {
-                self.end(out).map_err(CopyError::From)?;
+                self.handle_eof(out).map_err(CopyError::From)?;
             }
         }
     }
@@ -154,7 +154,7 @@ impl BodyRelay {
     /// When reading the body fails.
     pub(super) async fn discard(&mut self, from: &mut Reader<'_>) -> io::Result<()> {
         let mut out = Vec::new();
-        while !self.is_over() {
+        while !self.is_finished() {
             poll_fn(|cx| self.poll_advance(cx, from, &mut out)).await?;
             out.clear();
             // A fast sender is always ready: yield to the timeout and to the thread's other connections.
@@ -163,7 +163,7 @@ impl BodyRelay {
         Ok(())
     }
 
-    fn moved(&mut self, count: u64) {
+    fn record_relayed(&mut self, count: u64) {
         self.data_bytes += count;
         if let Remaining::Length(left) = &mut self.left {
             *left -= count;
@@ -179,11 +179,11 @@ impl BodyRelay {
     }
 
     /// Handles EOF from the sender, which is an error unless EOF delimits the body.
-    fn end(&mut self, out: &mut Vec<u8>) -> io::Result<()> {
+    fn handle_eof(&mut self, out: &mut Vec<u8>) -> io::Result<()> {
         if !matches!(self.left, Remaining::UntilEnd) {
             return Err(ErrorKind::UnexpectedEof.into());
         }
-        if self.form != BodyEncoding::Plain {
+        if self.encoding != BodyEncoding::Plain {
             out.extend_from_slice(b"0\r\n\r\n");
         }
         self.left = Remaining::Nothing;
@@ -191,10 +191,10 @@ impl BodyRelay {
     }
 
     /// Number of bytes that can be moved without parsing, if that is worthwhile.
-    fn unparsed_bytes(&self) -> Option<u64> {
+    fn passthrough_bytes(&self) -> Option<u64> {
         match self.left {
             Remaining::Length(left) if left >= BUFFER_BYTES as u64 => Some(left),
-            Remaining::UntilEnd if self.form == BodyEncoding::Plain => Some(u64::MAX),
+            Remaining::UntilEnd if self.encoding == BodyEncoding::Plain => Some(u64::MAX),
             _ => None,
         }
     }

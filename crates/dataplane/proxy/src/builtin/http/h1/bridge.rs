@@ -21,9 +21,9 @@ use super::{
             body::{self, BodyPart, BodySource, H2Body},
             client::{H2Client, H2Request},
         },
-        head_error::Parsed,
+        head_error::ParseResult,
         retry::{Attempt, AttemptError},
-        upload::{Progress, Upload},
+        upload::{Upload, UploadProgress},
     },
     body::BodyRelay,
     buffer::WriteBuffer,
@@ -45,7 +45,7 @@ use crate::builtin::{
 };
 
 /// Response head, with the framing of its body.
-pub(in super::super) struct Head {
+pub(in super::super) struct BridgedHead {
     parts: response::Parts,
     framing: Framing,
     keep_alive: Option<KeepAlive>,
@@ -66,7 +66,7 @@ pub(in super::super) async fn forward(
     // The HTTP/2 client's requests share their endpoint connections, so connection-based
     // authentication lasts for one request only.
     let _login = is_login(&request.head.headers).then(|| link.log_in(attempt.upstream()));
-    let progress = Progress::new(!request.body.is_empty());
+    let progress = UploadProgress::new(!request.body.is_empty());
     let mut out = WriteBuffer::new();
     let form = write_request(&request.head, !progress.has_body, &mut out);
     let keep_alive = {
@@ -97,13 +97,16 @@ pub(in super::super) async fn forward(
 }
 
 /// Parses the head of a response. An informational one goes to the client and yields `None`.
-pub(in super::super) fn read_head(bytes: &[u8], client: &mut H2Client<'_>) -> Parsed<Option<Head>> {
+pub(in super::super) fn read_head(
+    bytes: &[u8],
+    client: &mut H2Client<'_>,
+) -> ParseResult<Option<BridgedHead>> {
     parse_head(bytes, client.is_head, |head| {
         if head.is_interim() {
             client.send_interim(to_http2(&head));
             return None;
         }
-        Some(Head {
+        Some(BridgedHead {
             parts: to_http2(&head),
             framing: head.framing,
             keep_alive: head.keep_alive,
@@ -154,7 +157,7 @@ async fn send_body(
     body: &mut H2Body,
     form: BodyEncoding,
     to: &Writer<'_>,
-    progress: &Progress,
+    progress: &UploadProgress,
 ) -> Result<(), CopyError> {
     let mut is_over = body.is_empty();
     while !is_over {
@@ -175,7 +178,7 @@ async fn send_body(
             }
             out.extend_from_slice(b"\r\n");
         }
-        let written = body::relay(body, to.write(&out)).await;
+        let written = body::coalesce_while(body, to.write(&out)).await;
         written.map_err(CopyError::To)?;
         progress.record_data(out.len());
     }
@@ -221,7 +224,7 @@ struct ResponseBody<'a> {
 
 impl BodySource for ResponseBody<'_> {
     fn is_empty(&self) -> bool {
-        self.relay.is_over()
+        self.relay.is_finished()
     }
 
     fn received_bytes(&self) -> u64 {
@@ -229,7 +232,7 @@ impl BodySource for ResponseBody<'_> {
     }
 
     fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<BodyPart>> {
-        if self.relay.is_over() {
+        if self.relay.is_finished() {
             let mut trailers = HeaderMap::new();
             for field in &self.relay.trailers() {
                 append(&mut trailers, field);
@@ -237,10 +240,10 @@ impl BodySource for ResponseBody<'_> {
             return Poll::Ready(Ok(BodyPart::Trailers(trailers)));
         }
         let mut out = Vec::new();
-        while out.is_empty() && !self.relay.is_over() {
+        while out.is_empty() && !self.relay.is_finished() {
             ready!(self.relay.poll_advance(cx, &mut self.from, &mut out))?;
         }
-        let is_last = self.relay.is_over() && self.relay.trailers().is_empty();
+        let is_last = self.relay.is_finished() && self.relay.trailers().is_empty();
         let bytes = out.into();
         Poll::Ready(Ok(BodyPart::Data { bytes, is_last }))
     }

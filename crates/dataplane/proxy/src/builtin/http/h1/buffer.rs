@@ -10,7 +10,7 @@ use std::{
 };
 
 use super::{
-    super::head_error::{HeadError, Parsed},
+    super::head_error::{HeadError, ParseResult},
     head::{check_length, may_contain_end},
 };
 use crate::builtin::link::Socket;
@@ -57,7 +57,7 @@ impl ReadBuffer {
     pub(super) fn parse_head<T>(
         &mut self,
         known: &mut usize,
-        parse: impl FnOnce(&[u8]) -> Parsed<T>,
+        parse: impl FnOnce(&[u8]) -> ParseResult<T>,
     ) -> Result<Option<T>, HeadError> {
         let bytes = self.bytes();
         let examined = std::mem::replace(known, bytes.len());
@@ -91,7 +91,7 @@ impl ReadBuffer {
         cx: &mut Context<'_>,
         from: Socket<'_>,
     ) -> Poll<io::Result<usize>> {
-        self.make_room();
+        self.ensure_capacity();
         let polled = from.poll_read(cx, &mut self.buffer[self.end..]);
         if let Poll::Ready(Ok(count)) = polled {
             self.end += count;
@@ -102,11 +102,11 @@ impl ReadBuffer {
         polled
     }
 
-    fn make_room(&mut self) {
+    fn ensure_capacity(&mut self) {
         if self.buffer.is_empty() {
             let spare = SPARE.with_borrow_mut(|spare| spare.inputs.pop());
             self.buffer = spare.unwrap_or_else(|| vec![0; BUFFER_BYTES].into_boxed_slice());
-            note_lent(1);
+            count_checked_out(1);
         } else if self.end == self.buffer.len() {
             let kept = self.bytes().len();
             if kept * 2 > self.buffer.len() {
@@ -124,7 +124,7 @@ impl ReadBuffer {
         (self.start, self.end) = (0, 0);
         let buffer = std::mem::take(&mut self.buffer);
         if !buffer.is_empty() {
-            note_lent(-1);
+            count_checked_out(-1);
         }
         if buffer.len() == BUFFER_BYTES {
             // `try_with` fails only while the thread exits, when it needs no spare buffers.
@@ -152,7 +152,7 @@ impl WriteBuffer {
     /// Takes an empty buffer from the pool.
     pub(super) fn new() -> Self {
         let spare = SPARE.with_borrow_mut(|spare| spare.outputs.pop());
-        note_lent(1);
+        count_checked_out(1);
         Self(spare.unwrap_or_default())
     }
 }
@@ -174,7 +174,7 @@ impl DerefMut for WriteBuffer {
 impl Drop for WriteBuffer {
     fn drop(&mut self) {
         let mut bytes = std::mem::take(&mut self.0);
-        note_lent(-1);
+        count_checked_out(-1);
         if bytes.capacity() == 0 || bytes.capacity() > SPARE_BYTES_MAX {
             return;
         }
@@ -190,7 +190,7 @@ impl Drop for WriteBuffer {
 
 /// Returns the number of buffers that are checked out from this thread's pool.
 #[cfg(test)]
-pub(in crate::builtin) fn lent() -> isize {
+pub(in crate::builtin) fn checked_out_buffers() -> isize {
     LENT.get()
 }
 
@@ -200,7 +200,7 @@ thread_local! {
 }
 
 /// Adjusts the count of checked-out buffers, which exists only in tests.
-fn note_lent(_count: isize) {
+fn count_checked_out(_count: isize) {
     #[cfg(test)]
     LENT.set(LENT.get() + _count);
 }

@@ -104,7 +104,7 @@ impl ChunkedDecoder {
         }
     }
 
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_finished(&self) -> bool {
         self.state == ChunkState::Over
     }
 
@@ -138,7 +138,7 @@ impl ChunkedDecoder {
                 };
                 continue;
             }
-            if self.is_over() {
+            if self.is_finished() {
                 break;
             }
             at += 1;
@@ -205,7 +205,7 @@ impl ChunkedDecoder {
                 }
                 match self.trailers[..] {
                     [b'\r', b'\n'] | [.., b'\r', b'\n', b'\r', b'\n'] => {
-                        self.end(form, out)?;
+                        self.finish_trailers(form, out)?;
                         ChunkState::Over
                     }
                     // The trailers end with a bare LF. The sender has finished, so waiting for CR
@@ -230,7 +230,7 @@ impl ChunkedDecoder {
     }
 
     /// Handles the complete trailers, which follow the last chunk.
-    fn end(&mut self, form: BodyEncoding, out: &mut Vec<u8>) -> Result<(), ChunkError> {
+    fn finish_trailers(&mut self, form: BodyEncoding, out: &mut Vec<u8>) -> Result<(), ChunkError> {
         let mut trailers = std::mem::take(&mut self.trailers);
         if self.sender == Sender::Endpoint {
             unfold(&mut trailers).map_err(|_| ChunkError::Trailers)?;
@@ -282,7 +282,7 @@ pub(super) fn parse_trailers(trailers: &[u8]) -> Vec<httparse::Header<'_>> {
 /// Returns whether a field is allowed in trailers: none that controls the interpretation, routing or authentication of
 /// the message (RFC 9110, 6.5.1).
 fn is_allowed_trailer(name: &str) -> bool {
-    const ALSO_NOT: [&str; 6] = [
+    const ALSO_FORBIDDEN: [&str; 6] = [
         "cache-control",
         "content-encoding",
         "content-range",
@@ -290,10 +290,10 @@ fn is_allowed_trailer(name: &str) -> bool {
         "max-forwards",
         "set-cookie",
     ];
-    let field = Field::of(name.as_bytes());
-    let is_known = field.is_hop_by_hop() || field.is_kept() || field == Field::Expect;
+    let field = Field::from_name(name.as_bytes());
+    let is_known = field.is_hop_by_hop() || field.is_always_forwarded() || field == Field::Expect;
     !is_known
-        && !ALSO_NOT
+        && !ALSO_FORBIDDEN
             .iter()
             .any(|forbidden| forbidden.eq_ignore_ascii_case(name))
 }

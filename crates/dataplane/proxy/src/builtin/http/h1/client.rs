@@ -16,11 +16,11 @@ use super::{
     super::{
         LINGER_MAX, boxed_cold,
         exchange::{ClientSide, Exchange},
-        head_error::Parsed,
+        head_error::ParseResult,
         retry::{Attempt, AttemptError, Attempts},
-        upload::{Progress, Upload, UploadEnd, accepts, pause_max},
+        upload::{Upload, UploadEnd, UploadProgress, is_success, stall_timeout},
     },
-    ClientConnection, End, NextStep, PendingRequest,
+    ClientConnection, ConnectionEnd, NextStep, PendingRequest,
     body::BodyRelay,
     buffer::{BUFFER_BYTES, WriteBuffer},
     chunks::Sender,
@@ -28,18 +28,18 @@ use super::{
     endpoint_connection::H1Connection,
     head::Framing,
     request::Request,
-    response::{self, Response, ResponseMessage, Reuse},
+    response::{self, ClientReuse, Response, ResponseMessage},
     socket::{self, Reader, Writer},
 };
 use crate::builtin::{
     http::{deadline_timer::Timer, error_responses::ProxyError},
     link::Socket,
     metrics::call::{Call, HALF_CLOSE_WITHIN},
-    proxy_state::Shared,
+    proxy_state::ProxyState,
     served_port::ServedPort,
     socket_options::set_socket_options,
     tcp::copy::{self, CopyError},
-    upstream::{h1_pool::Login, wait_for_host_loss},
+    upstream::{h1_pool::ConnectionAuth, wait_for_host_loss},
 };
 
 /// Delay before the end of the client's half of the connection is forwarded to the endpoint. A client that has merely
@@ -60,13 +60,14 @@ impl ClientConnection<'_> {
             attempts: Attempts::new(self.port, self.shared, pending.started, is_repeatable),
             caller: self.caller,
             call: Call::request(self.meter, pending.started),
-            refusal: pending.refusal,
+            rejection: pending.rejection,
             response_timeout: self.shared.limits.response_timeout,
             timer: Timer(self.timer.0.as_mut()),
             record: pending.record,
         };
         exchange.attempts.read_affinity(&pending.out[..]);
-        exchange.attempts.bound = self.login.as_ref().map(|login| login.upstream.clone());
+        exchange.attempts.authenticated_upstream =
+            self.login.as_ref().map(|login| login.upstream.clone());
         let (received, sent) = (&counts.to_endpoints_bytes, &counts.to_clients_bytes);
         let (from, to) = socket::split(
             Socket::Tcp(self.client),
@@ -86,7 +87,7 @@ impl ClientConnection<'_> {
             login: &mut self.login,
             head,
             interim: Vec::new(),
-            next: NextStep::End(End::Reset),
+            next: NextStep::End(ConnectionEnd::Reset),
         };
         async move {
             exchange.run(&mut client, &mut request).await;
@@ -100,8 +101,8 @@ struct H1Client<'a> {
     to: Writer<'a>,
     address: &'a SocketAddr,
     port: &'a ServedPort,
-    shared: &'a Shared,
-    login: &'a mut Option<Login>,
+    shared: &'a ProxyState,
+    login: &'a mut Option<ConnectionAuth>,
     head: Request,
     /// Unsent bytes of an informational (1xx) response.
     interim: Vec<u8>,
@@ -122,7 +123,7 @@ struct RequestRest<'a> {
 }
 
 /// Response that has arrived completely.
-struct Received {
+struct CompleteResponse {
     head: Response,
     body_bytes: u64,
     at: Instant,
@@ -147,7 +148,7 @@ impl<'a> ClientSide for H1Client<'a> {
                 None
             };
         }
-        let progress = Progress::new(!request.rest.body.is_over());
+        let progress = UploadProgress::new(!request.rest.body.is_finished());
         let receiving = self.receive(&mut link, request, &progress, exchange, attempt);
         let response = match receiving.await {
             Ok(Some(response)) => response,
@@ -170,7 +171,7 @@ impl<'a> ClientSide for H1Client<'a> {
             exchange.record_body(response.body_bytes, true);
             // The rest of a body must never be read as a request.
             let keeps_client = response.head.keeps_client
-                && (request.rest.body.is_over() || boxed_cold(request.rest.discard()).await);
+                && (request.rest.body.is_finished() || boxed_cold(request.rest.discard()).await);
             self.next = NextStep::after_response(keeps_client, response.at);
         }
         Ok(())
@@ -190,19 +191,19 @@ impl<'a> ClientSide for H1Client<'a> {
     fn read_head(
         &mut self,
         bytes: &[u8],
-        progress: &Progress,
+        progress: &UploadProgress,
         out: &mut Vec<u8>,
-    ) -> Parsed<Option<Response>> {
+    ) -> ParseResult<Option<Response>> {
         // A client that has started to send its body no longer waits for `100 Continue`.
         self.head.expects_continue &= progress.sent_bytes() == 0;
         let reuse = if !progress.has_ended() {
             // Keep the connection even while the proxy is shedding clients, since closing it would
             // abort the upload. A later response closes it.
-            Reuse::AfterUpload
-        } else if progress.is_whole() && !self.shared.ends_connections(self.port) {
-            Reuse::Possible
+            ClientReuse::AfterUpload
+        } else if progress.is_complete() && !self.shared.should_close_clients(self.port) {
+            ClientReuse::Possible
         } else {
-            Reuse::Never
+            ClientReuse::Never
         };
         let parsed = response::read(bytes, &self.head, reuse, out)?;
         Ok(parsed.map(|(length, message)| match message {
@@ -222,9 +223,9 @@ impl<'a> ClientSide for H1Client<'a> {
         message: String,
     ) -> Option<usize> {
         let keeps_client = self.head.keeps_alive
-            && request.rest.body.is_over()
+            && request.rest.body.is_finished()
             && !error.is_client_error()
-            && !self.shared.ends_connections(self.port);
+            && !self.shared.should_close_clients(self.port);
         let out = &mut request.out;
         out.clear();
         response::write_error_head(out, self.head.is_1_1, &error, message.len(), keeps_client);
@@ -244,10 +245,10 @@ impl H1Client<'_> {
         &mut self,
         link: &mut H1Connection,
         request: &mut H1Request<'_>,
-        progress: &Progress,
+        progress: &UploadProgress,
         exchange: &mut Exchange<'_>,
         attempt: &Attempt<'_>,
-    ) -> Result<Option<Received>, AttemptError> {
+    ) -> Result<Option<CompleteResponse>, AttemptError> {
         // A client that has started to send its body no longer waits for `100 Continue`.
         self.head.expects_continue &= request.rest.body.data_bytes == 0;
         let (mut endpoint, to) = H1Endpoint::new(link, attempt, &mut request.out, progress);
@@ -266,20 +267,20 @@ impl H1Client<'_> {
         let mut head = waiting.await?;
         let mut at = exchange.record_head(attempt, head.status);
         // An upgrade needs a client that has asked for it, and whose request is complete.
-        if head.status == 101 && !(self.head.asks_upgrade && progress.is_whole()) {
+        if head.status == 101 && !(self.head.asks_upgrade && progress.is_complete()) {
             return Err(ProxyError::unrequested_upgrade().into());
         }
         for (name, value) in exchange.attempts.cookie_fields(attempt).iter().flatten() {
             response::add_field(endpoint.out, name, value);
         }
-        let mut body = BodyRelay::new(Sender::Endpoint, head.framing, head.form);
+        let mut body = BodyRelay::new(Sender::Endpoint, head.framing, head.encoding);
         if let Err(error) = body.advance(endpoint.from.buffer, endpoint.out) {
             return Err(ProxyError::MalformedResponse(error.to_string().into()).into());
         }
-        if !body.is_over() || !progress.is_whole() {
+        if !body.is_finished() || !progress.is_complete() {
             let mut download =
                 Box::pin(body.relay(&mut endpoint.from, &self.to, endpoint.out, drop));
-            let relayed = upload.beside(download.as_mut()).await;
+            let relayed = upload.run_alongside(download.as_mut()).await;
             drop(download);
             if let Err(error) = relayed {
                 tracing::debug!(port = attempt.port.address.port(), client = %self.address,
@@ -290,7 +291,7 @@ impl H1Client<'_> {
                 exchange.record_body(body.data_bytes, false);
                 return Ok(None);
             }
-            if !progress.is_whole()
+            if !progress.is_complete()
                 && boxed_cold(self.finish_upload(&mut upload, &mut head, attempt)).await
                     == UploadEnd::Lost
             {
@@ -300,7 +301,7 @@ impl H1Client<'_> {
             }
             at = Instant::now();
         }
-        Ok(Some(Received {
+        Ok(Some(CompleteResponse {
             head,
             body_bytes: body.data_bytes,
             at,
@@ -315,7 +316,7 @@ impl H1Client<'_> {
         attempt: &Attempt<'_>,
     ) -> UploadEnd {
         // Without `100 Continue`, the client of a rejected request sends no body.
-        if self.head.expects_continue && !accepts(head.status) {
+        if self.head.expects_continue && !is_success(head.status) {
             return UploadEnd::Abandoned;
         }
         // The response may be delimited by EOF, so shut down the write half now.
@@ -325,7 +326,7 @@ impl H1Client<'_> {
         if head.keep_alive.is_none() {
             upload.progress.record_closing();
         }
-        let pause_max = pause_max(head.status, &self.shared.limits);
+        let pause_max = stall_timeout(head.status, &self.shared.limits);
         let end = upload.finish(head.status, pause_max, attempt).await;
         head.keeps_client &= matches!(end, UploadEnd::Whole | UploadEnd::Declined);
         // An authenticated connection is kept for its client. Any other is not reused after a late
@@ -363,7 +364,7 @@ impl H1Client<'_> {
             None,
         )
         .await?;
-        self.next = NextStep::End(End::Closed);
+        self.next = NextStep::End(ConnectionEnd::Closed);
         Ok(())
     }
 }
@@ -374,7 +375,7 @@ impl RequestRest<'_> {
     async fn send(
         &mut self,
         to: &Writer<'_>,
-        progress: &Progress,
+        progress: &UploadProgress,
         attempt: &Attempt<'_>,
     ) -> Result<(), AttemptError> {
         let sending = async {
@@ -382,7 +383,7 @@ impl RequestRest<'_> {
             let on_sent = |bytes| progress.record_data(bytes);
             progress.end(self.body.relay(&mut self.from, to, &mut out, on_sent).await)?;
             drop(out);
-            if progress.is_whole() {
+            if progress.is_complete() {
                 self.forward_disconnect(to, progress, Instant::now())
                     .await?;
             }
@@ -411,7 +412,7 @@ impl RequestRest<'_> {
     async fn forward_disconnect(
         &mut self,
         to: &Writer<'_>,
-        progress: &Progress,
+        progress: &UploadProgress,
         waiting_since: Instant,
     ) -> Result<(), AttemptError> {
         while self.from.buffer.bytes().len() < BUFFER_BYTES {

@@ -10,7 +10,7 @@ use super::{
     super::{
         exchange::{ClientSide, EndpointSide},
         retry::{Attempt, AttemptError},
-        upload::Progress,
+        upload::UploadProgress,
     },
     endpoint_connection::H1Connection,
     response,
@@ -28,7 +28,7 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct H1Endpoint<'a> {
     attempt: &'a Attempt<'a>,
-    progress: &'a Progress,
+    progress: &'a UploadProgress,
     pub(super) from: Reader<'a>,
     /// Beginning of the request, until the head of the final response has arrived.
     pub(super) out: &'a mut Vec<u8>,
@@ -45,7 +45,7 @@ impl<'a> H1Endpoint<'a> {
         link: &'a mut H1Connection,
         attempt: &'a Attempt<'a>,
         out: &'a mut Vec<u8>,
-        progress: &'a Progress,
+        progress: &'a UploadProgress,
     ) -> (Self, Writer<'a>) {
         if progress.has_body {
             // The endpoint may read slowly.
@@ -105,7 +105,9 @@ impl<C: ClientSide> EndpointSide<C> for H1Endpoint<'_> {
                     }
                     return Poll::Ready(Ok(head));
                 }
-                Err(error) => break response::rejection(self.from.buffer.bytes(), error).into(),
+                Err(error) => {
+                    break response::to_proxy_error(self.from.buffer.bytes(), error).into();
+                }
             }
             match ready!(self.from.poll_fill(cx, false)) {
                 Ok(1..) => {}

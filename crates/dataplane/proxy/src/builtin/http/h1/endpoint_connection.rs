@@ -12,7 +12,7 @@ use super::{
     super::{
         boxed_cold,
         retry::{Attempt, AttemptError},
-        upload::Progress,
+        upload::UploadProgress,
     },
     buffer::ReadBuffer,
     socket::{self, Reader, Writer},
@@ -22,7 +22,7 @@ use crate::builtin::{
     socket_options::set_user_timeout,
     upstream::{
         Upstream,
-        h1_pool::{KeepAlive, Login},
+        h1_pool::{ConnectionAuth, KeepAlive},
     },
 };
 
@@ -56,7 +56,7 @@ impl H1Connection {
     pub(super) async fn open(
         attempt: &Attempt<'_>,
         now: Instant,
-        login: Option<&Login>,
+        login: Option<&ConnectionAuth>,
     ) -> Result<Self, AttemptError> {
         let own = login.and_then(|login| Self::take(attempt, now, false, Some(login.number)));
         let surely = !attempt.is_repeatable;
@@ -66,7 +66,7 @@ impl H1Connection {
         let stream = boxed_cold(attempt.dial()).await;
         stream
             .map(Self::fresh)
-            .map_err(|error| AttemptError::of_dial(&error))
+            .map_err(|error| AttemptError::from_dial_error(&error))
     }
 
     /// Takes an idle connection: see `H1Pool::take`.
@@ -81,11 +81,11 @@ impl H1Connection {
     }
 
     /// Reserves the connection for the client that authenticates it.
-    pub(super) fn log_in(&mut self, upstream: &Arc<Upstream>) -> Login {
+    pub(super) fn log_in(&mut self, upstream: &Arc<Upstream>) -> ConnectionAuth {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let (upstream, number) = (upstream.clone(), COUNT.fetch_add(1, Relaxed));
         self.login = Some(number);
-        Login { upstream, number }
+        ConnectionAuth { upstream, number }
     }
 
     pub(super) fn split<'a>(&'a mut self, upstream: &'a Upstream) -> (Reader<'a>, Writer<'a>) {
@@ -97,14 +97,14 @@ impl H1Connection {
     pub(super) fn finish(
         self,
         keep_alive: Option<KeepAlive>,
-        progress: &Progress,
+        progress: &UploadProgress,
         now: Instant,
         attempt: &Attempt<'_>,
     ) {
-        if progress.has_body && progress.is_whole() {
+        if progress.has_body && progress.is_complete() {
             set_user_timeout(self.stream.tcp(), Some(attempt.shared.limits.unheard_max));
         }
-        let is_reusable = progress.is_whole() && !progress.is_half_closed.load(Relaxed);
+        let is_reusable = progress.is_complete() && !progress.is_half_closed.load(Relaxed);
         if let Some(keep_alive) = keep_alive.filter(|_| is_reusable) {
             self.put_back(keep_alive, now, attempt.upstream());
         }

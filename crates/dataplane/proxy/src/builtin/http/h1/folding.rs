@@ -21,7 +21,7 @@ pub(super) fn unfold(section: &mut [u8]) -> Result<(), HeadError> {
         let is_folded = matches!(section.get(next), Some(b' ' | b'\t'));
         if is_folded {
             let name = line.split(|byte| *byte == b':').next().unwrap_or(line);
-            match Field::of(name.trim_ascii()) {
+            match Field::from_name(name.trim_ascii()) {
                 Field::ContentLength if !is_continued => return Err(HeadError::Length),
                 Field::TransferEncoding if !is_continued => return Err(HeadError::Coding),
                 _ => {}

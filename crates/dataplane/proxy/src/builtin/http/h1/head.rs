@@ -11,24 +11,24 @@ use super::super::{
     head_error::{FIELDS_MAX, HeadError},
 };
 use crate::builtin::http::header_fields::{
-    Field, authenticates_connection, list_contains, number, words,
+    Field, authenticates_connection, list_contains, list_items, parse_digits,
 };
 
 /// Maximum total length of the Connection fields, in bytes: every other field is looked up in them.
 const CONNECTION_BYTES_MAX: usize = 1024;
 /// Number of header fields that fit into the array on the stack. Nearly all heads have fewer.
-const FIELDS_USUAL: usize = 100;
+const STACK_FIELDS_MAX: usize = 100;
 
 /// Runs `parse` with stack arrays for a head's fields and their kinds. If it fails with
 /// [`HeadError::TooLarge`], runs it again with larger arrays on the heap.
-pub(super) fn with_room<'a, T>(
+pub(super) fn with_field_buffers<'a, T>(
     mut parse: impl FnMut(
         &mut [MaybeUninit<httparse::Header<'a>>],
         &mut [Field],
     ) -> Result<T, HeadError>,
 ) -> Result<T, HeadError> {
-    let mut fields = [const { MaybeUninit::uninit() }; FIELDS_USUAL];
-    match parse(&mut fields, &mut [Field::Other; FIELDS_USUAL]) {
+    let mut fields = [const { MaybeUninit::uninit() }; STACK_FIELDS_MAX];
+    match parse(&mut fields, &mut [Field::Other; STACK_FIELDS_MAX]) {
         Err(HeadError::TooLarge) => {
             let mut fields = vec![MaybeUninit::uninit(); FIELDS_MAX];
             parse(&mut fields, &mut vec![Field::Other; FIELDS_MAX])
@@ -86,7 +86,7 @@ pub(super) struct HeadInfo<'a> {
     /// Connection contains `close`: this message is the last one.
     pub(super) closes: bool,
     /// Connection contains `keep-alive`.
-    pub(super) keeps: bool,
+    pub(super) keep_alive: bool,
     /// Connection contains `upgrade`.
     pub(super) names_upgrade: bool,
     /// Connection names other fields.
@@ -111,7 +111,7 @@ impl<'a> HeadInfo<'a> {
     ///
     /// # Errors
     /// When the end of the message is ambiguous, or Connection is too long.
-    pub(super) fn gather(
+    pub(super) fn from_fields(
         fields: &[httparse::Header<'a>],
         kinds: &'a mut [Field],
         is_1_1: bool,
@@ -121,7 +121,7 @@ impl<'a> HeadInfo<'a> {
             length: None,
             is_chunked: false,
             closes: false,
-            keeps: false,
+            keep_alive: false,
             names_upgrade: false,
             names_others: false,
             upgrade: None,
@@ -137,11 +137,11 @@ impl<'a> HeadInfo<'a> {
         };
         let mut connection_bytes = 0;
         for (field, kind) in fields.iter().zip(&mut *kinds) {
-            *kind = Field::of(field.name.as_bytes());
+            *kind = Field::from_name(field.name.as_bytes());
             let value = field.value;
             match *kind {
                 Field::ContentLength => {
-                    let length = number(value).ok_or(HeadError::Length)?;
+                    let length = parse_digits(value).ok_or(HeadError::Length)?;
                     if facts.length.is_some_and(|earlier| earlier != length) {
                         return Err(HeadError::Length);
                     }
@@ -160,11 +160,11 @@ impl<'a> HeadInfo<'a> {
                     if connection_bytes > CONNECTION_BYTES_MAX {
                         return Err(HeadError::TooLarge);
                     }
-                    for word in words(value) {
+                    for word in list_items(value) {
                         if word.eq_ignore_ascii_case(b"close") {
                             facts.closes = true;
                         } else if word.eq_ignore_ascii_case(b"keep-alive") {
-                            facts.keeps = true;
+                            facts.keep_alive = true;
                         } else if word.eq_ignore_ascii_case(b"upgrade") {
                             facts.names_upgrade = true;
                         } else {
@@ -186,10 +186,11 @@ impl<'a> HeadInfo<'a> {
                 Field::Authorization | Field::ProxyAuthorization => {
                     facts.authenticates_connection |= authenticates_connection(value);
                 }
-                Field::MaxForwards => facts.max_forwards = number(value),
+                Field::MaxForwards => facts.max_forwards = parse_digits(value),
                 Field::KeepAlive => {
-                    let mut limits = words(value).filter_map(|item| item.strip_prefix(b"timeout="));
-                    facts.keep_alive_secs = limits.next().and_then(number);
+                    let mut limits =
+                        list_items(value).filter_map(|item| item.strip_prefix(b"timeout="));
+                    facts.keep_alive_secs = limits.next().and_then(parse_digits);
                 }
                 _ => {}
             }
@@ -200,13 +201,13 @@ impl<'a> HeadInfo<'a> {
 
     /// Returns whether the field at index `at` is forwarded unchanged: it is neither rewritten nor
     /// hop-by-hop.
-    pub(super) fn passes(&self, fields: &[httparse::Header<'_>], at: usize) -> bool {
+    pub(super) fn is_forwarded(&self, fields: &[httparse::Header<'_>], at: usize) -> bool {
         let kind = self.kinds[at];
         let is_written_anew = matches!(kind, Field::ContentLength | Field::Via);
         if is_written_anew || kind.is_hop_by_hop() {
             return false;
         }
-        if !self.names_others || kind.is_kept() {
+        if !self.names_others || kind.is_always_forwarded() {
             return true;
         }
         let name = fields[at].name.as_bytes();

@@ -55,16 +55,16 @@ use super::{
     non_http,
 };
 use crate::builtin::{
-    access_log::AccessRecord, link::Socket, metrics::call_meter::Meter, proxy_state::Shared,
-    served_port::ServedPort, tcp::connection::Caller, upstream::h1_pool::Login,
+    access_log::AccessRecord, link::Socket, metrics::call_meter::Meter, proxy_state::ProxyState,
+    served_port::ServedPort, tcp::connection::Caller, upstream::h1_pool::ConnectionAuth,
 };
 
 #[cfg(test)]
-pub(in crate::builtin) use self::buffer::lent;
+pub(in crate::builtin) use self::buffer::checked_out_buffers;
 
 /// How the HTTP/1.1 exchange with a client ended, which determines what happens to its connection.
 #[derive(Debug)]
-pub(super) enum End {
+pub(super) enum ConnectionEnd {
     /// Both sides are done with the connection.
     Closed,
     /// The proxy is done; the client may still be sending.
@@ -74,7 +74,7 @@ pub(super) enum End {
     /// The client uses HTTP/2 and has sent these bytes.
     Http2(Bytes),
     /// The client uses another protocol and has sent these bytes.
-    Foreign(Bytes),
+    NonHttp(Bytes),
     /// A new client has sent nothing for a while: see [`non_http`].
     Silent,
 }
@@ -84,7 +84,7 @@ pub(super) enum End {
 enum NextStep {
     /// Read another request. Holds the time at which the response was complete.
     Request(Instant),
-    End(End),
+    End(ConnectionEnd),
 }
 
 impl NextStep {
@@ -92,7 +92,7 @@ impl NextStep {
         if keeps_client {
             Self::Request(now)
         } else {
-            Self::End(End::Linger)
+            Self::End(ConnectionEnd::Linger)
         }
     }
 }
@@ -103,13 +103,13 @@ struct ClientConnection<'a> {
     client: &'a mut TcpStream,
     caller: Caller,
     /// Client address that endpoints receive in X-Forwarded-For.
-    name: Box<str>,
+    forwarded_for: Box<str>,
     port: &'a ServedPort,
     meter: &'a Meter,
-    shared: &'a Shared,
+    shared: &'a ProxyState,
     read_buffer: ReadBuffer,
     timer: Timer,
-    login: Option<Login>,
+    login: Option<ConnectionAuth>,
     /// Whether the client may be waiting for the server to speak first.
     may_wait: bool,
 }
@@ -123,14 +123,14 @@ struct PendingRequest {
     /// Remainder of the body.
     body: BodyRelay,
     /// Error to respond with instead of forwarding the request.
-    refusal: Option<ProxyError>,
+    rejection: Option<ProxyError>,
     record: Option<Box<AccessRecord>>,
     started: Instant,
 }
 
 /// Reason why no request was received.
 enum ReadError {
-    End(End),
+    End(ConnectionEnd),
     Rejected(ProxyError),
 }
 
@@ -141,13 +141,13 @@ pub(super) async fn serve_connection(
     caller: Caller,
     port: &ServedPort,
     meter: &Meter,
-    shared: &Shared,
+    shared: &ProxyState,
     is_new: bool,
-) -> End {
+) -> ConnectionEnd {
     let mut connection = ClientConnection {
         client,
         caller,
-        name: shared
+        forwarded_for: shared
             .client_address(caller.address.ip(), port)
             .to_string()
             .into(),
@@ -155,7 +155,7 @@ pub(super) async fn serve_connection(
         meter,
         shared,
         read_buffer: ReadBuffer::default(),
-        timer: Timer(Box::pin(deadline_timer::unset())),
+        timer: Timer(Box::pin(deadline_timer::unarmed_sleep())),
         login: None,
         may_wait: is_new,
     };
@@ -190,14 +190,14 @@ impl ClientConnection<'_> {
                 "malformed request");
         }
         self.port.counts.count_generated_response(error.status());
-        let text = error.text("");
+        let text = error.body_text("");
         let mut out = WriteBuffer::new();
         response::write_error_head(&mut out, true, &error, text.len(), false);
         out.extend_from_slice(text.as_bytes());
         let (_, to) = self.split();
         NextStep::End(match to.write(&out).await {
-            Ok(()) => End::Linger,
-            Err(_) => End::Reset,
+            Ok(()) => ConnectionEnd::Linger,
+            Err(_) => ConnectionEnd::Reset,
         })
     }
 
@@ -226,11 +226,11 @@ impl ClientConnection<'_> {
             let bytes = self.read_buffer.bytes();
             if bytes.len() > *searched {
                 if is_first && bytes.starts_with(PREFACE) {
-                    let end = End::Http2(Bytes::copy_from_slice(bytes));
+                    let end = ConnectionEnd::Http2(Bytes::copy_from_slice(bytes));
                     return Poll::Ready(Err(ReadError::End(end)));
                 }
-                if is_first && non_http::is_foreign(bytes) {
-                    let end = End::Foreign(Bytes::copy_from_slice(bytes));
+                if is_first && non_http::is_non_http(bytes) {
+                    let end = ConnectionEnd::NonHttp(Bytes::copy_from_slice(bytes));
                     return Poll::Ready(Err(ReadError::End(end)));
                 }
                 match self.read_request(searched) {
@@ -249,12 +249,16 @@ impl ClientConnection<'_> {
                     is_begun |= is_idle;
                     continue;
                 }
-                Poll::Ready(Ok(_)) if self.read_buffer.is_empty() => ReadError::End(End::Closed),
-                Poll::Ready(_) => ReadError::End(End::Reset),
+                Poll::Ready(Ok(_)) if self.read_buffer.is_empty() => {
+                    ReadError::End(ConnectionEnd::Closed)
+                }
+                Poll::Ready(_) => ReadError::End(ConnectionEnd::Reset),
                 // Shutdown does not wait for further requests.
-                Poll::Pending if self.shared.closing.is_cancelled() => ReadError::End(End::Closed),
+                Poll::Pending if self.shared.closing.is_cancelled() => {
+                    ReadError::End(ConnectionEnd::Closed)
+                }
                 Poll::Pending if is_first && self.is_silent(cx, *since).is_ready() => {
-                    ReadError::End(End::Silent)
+                    ReadError::End(ConnectionEnd::Silent)
                 }
                 Poll::Pending => {
                     // A request has its own timeout, regardless of the idle time before it.
@@ -277,7 +281,7 @@ impl ClientConnection<'_> {
                     let mut due = *since + interval;
                     while due < deadline && self.timer.poll(cx, Some(due)).is_ready() {
                         if self.shared.is_crowded() {
-                            return Poll::Ready(Err(ReadError::End(End::Closed)));
+                            return Poll::Ready(Err(ReadError::End(ConnectionEnd::Closed)));
                         }
                         due += interval;
                     }
@@ -285,7 +289,7 @@ impl ClientConnection<'_> {
                         return Poll::Pending;
                     }
                     if self.read_buffer.is_empty() {
-                        ReadError::End(End::Closed)
+                        ReadError::End(ConnectionEnd::Closed)
                     } else {
                         ReadError::Rejected(ProxyError::HeadTimeout)
                     }
@@ -311,7 +315,7 @@ impl ClientConnection<'_> {
             let started = Instant::now();
             let mut out = WriteBuffer::new();
             let mut record = None;
-            let note = |line: request::Line<'_>| {
+            let note = |line: request::RequestLine<'_>| {
                 record = self.shared.access_log.as_ref().map(|log| {
                     let protocol = if line.is_1_1 { "HTTP/1.1" } else { "HTTP/1.0" };
                     let request_line = (protocol, line.method, line.target);
@@ -324,7 +328,7 @@ impl ClientConnection<'_> {
                     )
                 });
             };
-            let name = self.name.as_bytes();
+            let name = self.forwarded_for.as_bytes();
             let read = request::read(bytes, name, self.port.address, &mut out, note)?;
             Ok(read.map(|(length, request)| (length, (request, out, record, started))))
         })?;
@@ -338,7 +342,7 @@ impl ClientConnection<'_> {
             request,
             out,
             body,
-            refusal: request.refusal.map(ProxyError::Refused).or(body_error),
+            rejection: request.rejection.map(ProxyError::Refused).or(body_error),
             record,
             started,
         }))

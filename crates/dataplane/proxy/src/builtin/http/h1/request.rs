@@ -5,11 +5,11 @@
 use std::net::SocketAddr;
 
 use super::{
-    super::head_error::Parsed,
-    head::{Framing, HeadInfo, check_length, with_room, write_field, write_number},
+    super::head_error::ParseResult,
+    head::{Framing, HeadInfo, check_length, with_field_buffers, write_field, write_number},
 };
 use crate::builtin::http::{
-    h2_header_rewrite::{Refusal, RequestTarget},
+    h2_header_rewrite::{RequestRejection, RequestTarget},
     header_fields::{Field, VIA_1_0, VIA_1_1, counts_hops, is_idempotent},
 };
 
@@ -35,12 +35,12 @@ pub(super) struct Request {
     /// later requests on it to this user.
     pub(super) authenticates_connection: bool,
     /// Reason why the request must not be forwarded.
-    pub(super) refusal: Option<Refusal>,
+    pub(super) rejection: Option<RequestRejection>,
 }
 
 /// Request line, for the access log.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Line<'a> {
+pub(super) struct RequestLine<'a> {
     pub(super) method: &'a str,
     pub(super) target: &'a str,
     pub(super) is_1_1: bool,
@@ -57,9 +57,9 @@ pub(super) fn read(
     client: &[u8],
     server: SocketAddr,
     out: &mut Vec<u8>,
-    mut note: impl FnMut(Line<'_>),
-) -> Parsed<Request> {
-    with_room(|room, kinds| {
+    mut note: impl FnMut(RequestLine<'_>),
+) -> ParseResult<Request> {
+    with_field_buffers(|room, kinds| {
         let mut head = httparse::Request::new(&mut []);
         let length = match head.parse_with_uninit_headers(bytes, room)? {
             httparse::Status::Complete(length) => length,
@@ -74,8 +74,8 @@ pub(super) fn read(
             return Ok(None);
         };
         let is_1_1 = minor == 1;
-        let facts = HeadInfo::gather(head.headers, kinds, is_1_1)?;
-        note(Line {
+        let facts = HeadInfo::from_fields(head.headers, kinds, is_1_1)?;
+        note(RequestLine {
             method,
             target,
             is_1_1,
@@ -97,18 +97,18 @@ pub(super) fn read(
             // With both Content-Length and chunked framing, the client may have meant the other
             // one, so the connection is closed (RFC 9112, 6.3).
             keeps_alive: !facts.closes
-                && (is_1_1 || facts.keeps)
+                && (is_1_1 || facts.keep_alive)
                 && !(facts.is_chunked && facts.length.is_some()),
             asks_upgrade: is_1_1 && names_protocol && facts.names_upgrade,
             expects_continue: is_1_1 && facts.expects_continue,
             takes_trailers: facts.takes_trailers,
             authenticates_connection: facts.authenticates_connection,
-            refusal: None,
+            rejection: None,
         };
         match endpoint_target(method, target, &facts, is_1_1) {
             Ok(target) => {
                 let from_to = (client, server);
-                write(
+                write_head(
                     method,
                     &target,
                     head.headers,
@@ -118,7 +118,7 @@ pub(super) fn read(
                     out,
                 );
             }
-            Err(refusal) => request.refusal = Some(refusal),
+            Err(refusal) => request.rejection = Some(refusal),
         }
         Ok(Some((length, request)))
     })
@@ -130,24 +130,24 @@ fn endpoint_target<'a>(
     target: &'a str,
     facts: &HeadInfo<'_>,
     is_1_1: bool,
-) -> Result<RequestTarget<'a>, Refusal> {
+) -> Result<RequestTarget<'a>, RequestRejection> {
     if method == "CONNECT" {
-        return Err(Refusal::Connect);
+        return Err(RequestRejection::Connect);
     }
     if facts.has_many_hosts {
-        return Err(Refusal::ManyHosts);
+        return Err(RequestRejection::ManyHosts);
     }
-    let target = RequestTarget::read(target, method == "OPTIONS")?;
+    let target = RequestTarget::parse(target, method == "OPTIONS")?;
     if facts.host.is_none() && target.authority.is_none() && is_1_1 {
-        return Err(Refusal::NoHost);
+        return Err(RequestRejection::NoHost);
     }
     if counts_hops(method) && facts.max_forwards == Some(0) {
-        return Err(Refusal::last_hop(method));
+        return Err(RequestRejection::last_hop(method));
     }
     Ok(target)
 }
 
-fn write(
+fn write_head(
     method: &str,
     target: &RequestTarget<'_>,
     fields: &[httparse::Header<'_>],
@@ -172,7 +172,7 @@ fn write(
             Field::MaxForwards => counts_hops(method) && facts.max_forwards.is_some(),
             _ => false,
         };
-        if !is_written_anew && facts.passes(fields, at) {
+        if !is_written_anew && facts.is_forwarded(fields, at) {
             write_field(out, field.name, field.value);
         }
     }

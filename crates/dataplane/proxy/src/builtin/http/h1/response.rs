@@ -5,12 +5,12 @@
 use super::{
     super::{
         date,
-        head_error::{HeadError, Parsed},
-        upload::accepts,
+        head_error::{HeadError, ParseResult},
+        upload::is_success,
     },
     chunks::BodyEncoding,
     folding::unfold,
-    head::{Framing, HeadInfo, check_length, with_room, write_field, write_number},
+    head::{Framing, HeadInfo, check_length, with_field_buffers, write_field, write_number},
     request::Request,
 };
 use crate::builtin::{
@@ -33,7 +33,7 @@ pub(super) struct Response {
     pub(super) status: u16,
     /// Framing of the body as received, and its encoding for the client.
     pub(super) framing: Framing,
-    pub(super) form: BodyEncoding,
+    pub(super) encoding: BodyEncoding,
     /// Present if the endpoint's connection can be reused.
     pub(super) keep_alive: Option<KeepAlive>,
     /// Whether the client's connection stays open.
@@ -42,7 +42,7 @@ pub(super) struct Response {
 
 /// Whether a client's connection can serve another request, as known before the response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reuse {
+pub(super) enum ClientReuse {
     Possible,
     /// Only if the rest of the request's body can be sent: the next request begins after it.
     AfterUpload,
@@ -86,12 +86,12 @@ pub(super) fn parse_head<T>(
     bytes: &[u8],
     is_head: bool,
     mut take: impl FnMut(ParsedHead<'_>) -> T,
-) -> Parsed<T> {
+) -> ParseResult<T> {
     match parse_unfolded(bytes, is_head, &mut take) {
         // httparse reports a folded line as an invalid header name, so only then is unfolding
         // needed.
         Err(HeadError::Malformed(httparse::Error::HeaderName)) => {
-            parse_unfolded(&unfolded(bytes)?, is_head, &mut take)
+            parse_unfolded(&unfolded_copy(bytes)?, is_head, &mut take)
         }
         parsed => parsed,
     }
@@ -116,7 +116,7 @@ fn fields_start(head: &[u8]) -> usize {
 
 /// Copies a head, with each field on one line.
 #[cold]
-fn unfolded(head: &[u8]) -> Result<Vec<u8>, HeadError> {
+fn unfolded_copy(head: &[u8]) -> Result<Vec<u8>, HeadError> {
     let mut copy = head.to_vec();
     unfold(&mut copy[fields_start(head)..])?;
     Ok(copy)
@@ -124,7 +124,7 @@ fn unfolded(head: &[u8]) -> Result<Vec<u8>, HeadError> {
 
 /// Returns the error for the client after [`parse_head`] has rejected `head`. It quotes no value, which may be a secret.
 #[cold]
-pub(super) fn rejection(head: &[u8], error: HeadError) -> ProxyError {
+pub(super) fn to_proxy_error(head: &[u8], error: HeadError) -> ProxyError {
     let fault = match error {
         HeadError::TooLarge | HeadError::LineTooLong => return ProxyError::ResponseTooLarge,
         HeadError::Length => "the field Content-Length is not one number on one line".to_owned(),
@@ -144,7 +144,7 @@ pub(super) fn rejection(head: &[u8], error: HeadError) -> ProxyError {
 
 /// Returns the name in the first line that is not a valid field, if it has one.
 fn invalid_field(head: &[u8]) -> Option<String> {
-    let joined = unfolded(head);
+    let joined = unfolded_copy(head);
     let head = joined.as_deref().unwrap_or(head);
     let mut lines = head[fields_start(head)..].split_inclusive(|byte| *byte == b'\n');
     let line = lines.find(|line| {
@@ -163,8 +163,8 @@ fn parse_unfolded<T>(
     bytes: &[u8],
     is_head: bool,
     take: &mut impl FnMut(ParsedHead<'_>) -> T,
-) -> Parsed<T> {
-    with_room(|room, kinds| {
+) -> ParseResult<T> {
+    with_field_buffers(|room, kinds| {
         let mut head = httparse::Response::new(&mut []);
         let parsed = parser().parse_response_with_uninit_headers(&mut head, bytes, room)?;
         let length = match parsed {
@@ -182,7 +182,7 @@ fn parse_unfolded<T>(
             return Err(HeadError::Malformed(httparse::Error::Status));
         }
         let is_1_1 = minor == 1;
-        let facts = HeadInfo::gather(head.headers, kinds, is_1_1)?;
+        let facts = HeadInfo::from_fields(head.headers, kinds, is_1_1)?;
         let framing = match facts.length {
             _ if is_head || matches!(status, 101 | 204 | 304) => Framing::Empty,
             _ if facts.is_chunked => Framing::Chunked,
@@ -193,8 +193,10 @@ fn parse_unfolded<T>(
         // With both Content-Length and chunked framing, the endpoint may have meant the other one,
         // so the connection is not reused.
         let is_sure = !(facts.is_chunked && facts.length.is_some());
-        let keeps =
-            !facts.closes && (is_1_1 || facts.keeps) && framing != Framing::UntilEnd && is_sure;
+        let keeps = !facts.closes
+            && (is_1_1 || facts.keep_alive)
+            && framing != Framing::UntilEnd
+            && is_sure;
         let taken = take(ParsedHead {
             status,
             reason: head.reason.unwrap_or_default(),
@@ -216,13 +218,13 @@ fn parse_unfolded<T>(
 pub(super) fn read(
     bytes: &[u8],
     request: &Request,
-    reuse: Reuse,
+    reuse: ClientReuse,
     out: &mut Vec<u8>,
-) -> Parsed<ResponseMessage> {
+) -> ParseResult<ResponseMessage> {
     parse_head(bytes, request.is_head, |head| {
         if head.is_interim() {
             return ResponseMessage::Interim(if request.is_1_1 {
-                interim(&head)
+                encode_interim(&head)
             } else {
                 Vec::new()
             });
@@ -236,33 +238,33 @@ pub(super) fn read(
             BodyEncoding::ChunksWithShortTrailers
         };
         let is_reused = match reuse {
-            Reuse::Possible => true,
+            ClientReuse::Possible => true,
             // Without `100 Continue`, the next bytes may be the body or the next request.
-            Reuse::AfterUpload if request.expects_continue => false,
+            ClientReuse::AfterUpload if request.expects_continue => false,
             // Clients such as curl stop their upload when a response closes the connection. That suits a rejection,
             // unless it is a step of a login that is bound to the connection.
-            Reuse::AfterUpload => {
+            ClientReuse::AfterUpload => {
                 head.keep_alive.is_some()
-                    && (accepts(head.status) || request.authenticates_connection)
+                    && (is_success(head.status) || request.authenticates_connection)
             }
-            Reuse::Never => false,
+            ClientReuse::Never => false,
         };
         let response = Response {
             status: head.status,
             framing: head.framing,
-            form,
+            encoding: form,
             keep_alive: head.keep_alive,
             keeps_client: is_reused
                 && request.keeps_alive
                 && (is_measured || form != BodyEncoding::Plain),
         };
         out.clear();
-        write(&head, request, &response, out);
+        write_head(&head, request, &response, out);
         ResponseMessage::Response(response)
     })
 }
 
-fn write(head: &ParsedHead<'_>, request: &Request, response: &Response, out: &mut Vec<u8>) {
+fn write_head(head: &ParsedHead<'_>, request: &Request, response: &Response, out: &mut Vec<u8>) {
     write_status_line(out, request.is_1_1, head.status, head.reason);
     write_fields(head, out);
     if !head.facts.has_date {
@@ -282,7 +284,7 @@ fn write(head: &ParsedHead<'_>, request: &Request, response: &Response, out: &mu
     }
     match (response.framing, head.facts.length) {
         (Framing::Chunked | Framing::UntilEnd, _) => {
-            if response.form != BodyEncoding::Plain {
+            if response.encoding != BodyEncoding::Plain {
                 out.extend_from_slice(b"transfer-encoding: chunked\r\n");
             }
         }
@@ -305,7 +307,7 @@ pub(super) fn add_field(head: &mut Vec<u8>, name: &str, value: &str) {
 }
 
 /// Informational response for the client, such as 103 Early Hints.
-fn interim(head: &ParsedHead<'_>) -> Vec<u8> {
+fn encode_interim(head: &ParsedHead<'_>) -> Vec<u8> {
     let mut out = Vec::new();
     write_status_line(&mut out, true, head.status, head.reason);
     write_fields(head, &mut out);
@@ -317,7 +319,7 @@ fn interim(head: &ParsedHead<'_>) -> Vec<u8> {
 fn write_fields(head: &ParsedHead<'_>, out: &mut Vec<u8>) {
     let ParsedHead { fields, facts, .. } = head;
     for (at, field) in fields.iter().enumerate() {
-        if facts.passes(fields, at) {
+        if facts.is_forwarded(fields, at) {
             write_field(out, field.name, field.value);
         }
     }

@@ -7,13 +7,13 @@ mod responses;
 use hyper::http::request::Parts;
 
 use super::{
-    super::head_error::Parsed,
+    super::head_error::ParseResult,
     request::{self, Request},
 };
-use crate::builtin::http::h2_header_rewrite::Refusal;
+use crate::builtin::http::h2_header_rewrite::RequestRejection;
 
 /// Target and field lines of the request that an endpoint receives.
-pub(in super::super) fn relayed(head: &Parts) -> Result<(String, Vec<String>), Refusal> {
+pub(in super::super) fn relayed(head: &Parts) -> Result<(String, Vec<String>), RequestRejection> {
     let mut text = format!("{} {} {:?}\r\n", head.method, head.uri, head.version);
     for (name, value) in &head.headers {
         text += &format!("{name}: {}\r\n", value.to_str().unwrap());
@@ -22,7 +22,7 @@ pub(in super::super) fn relayed(head: &Parts) -> Result<(String, Vec<String>), R
     let (outcome, out) = read(text.as_bytes());
     let (length, request) = outcome.unwrap().unwrap();
     assert_eq!(length, text.len());
-    if let Some(refusal) = request.refusal {
+    if let Some(refusal) = request.rejection {
         assert!(out.is_empty(), "a refused request is not forwarded");
         return Err(refusal);
     }
@@ -32,7 +32,7 @@ pub(in super::super) fn relayed(head: &Parts) -> Result<(String, Vec<String>), R
 }
 
 /// Parses a request of the client 10.1.2.3, and returns the head for the endpoint, too.
-fn read(bytes: &[u8]) -> (Parsed<Request>, Vec<u8>) {
+fn read(bytes: &[u8]) -> (ParseResult<Request>, Vec<u8>) {
     let (server, mut out) = ("192.168.168.168:10000".parse().unwrap(), Vec::new());
     let outcome = request::read(bytes, b"10.1.2.3", server, &mut out, |_| ());
     (outcome, out)

@@ -38,7 +38,7 @@ pub(in super::super) trait BodySource {
     fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<BodyPart>>;
 
     /// Coalesces the frames that have already arrived, if the source has frames.
-    fn join_received(&mut self, _: &mut Context<'_>) {}
+    fn coalesce_received(&mut self, _: &mut Context<'_>) {}
 }
 
 /// Body of a request or response.
@@ -47,15 +47,15 @@ pub(in super::super) struct H2Body {
     from: RecvStream,
     is_empty: bool,
     /// Data that arrived while the latest part was being relayed. The window of the stream limits it.
-    joined: BytesMut,
+    coalesced: BytesMut,
     /// Size of the latest part. Its flow-control capacity is released once that part has been
     /// relayed.
-    taken: usize,
+    unreleased_bytes: usize,
     received_bytes: u64,
     /// Parts of a request received so far; `None` if they exceed [`REPLAY_BYTES_MAX`].
-    kept: Option<Vec<BodyPart>>,
+    replay_parts: Option<Vec<BodyPart>>,
     /// Number of kept parts that were sent to the current endpoint.
-    given: usize,
+    replay_position: usize,
 }
 
 impl H2Body {
@@ -63,27 +63,27 @@ impl H2Body {
         Self {
             is_empty: from.is_end_stream(),
             from,
-            joined: BytesMut::new(),
-            taken: 0,
+            coalesced: BytesMut::new(),
+            unreleased_bytes: 0,
             received_bytes: 0,
-            kept: is_request.then(Vec::new),
-            given: 0,
+            replay_parts: is_request.then(Vec::new),
+            replay_position: 0,
         }
     }
 
     /// Restarts the body for another endpoint. Returns whether that is possible.
     pub(super) fn rewind(&mut self) -> bool {
-        self.given = 0;
-        self.kept.is_some()
+        self.replay_position = 0;
+        self.replay_parts.is_some()
     }
 
     fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<Result<BodyPart, h2::Error>> {
-        let taken = std::mem::take(&mut self.taken);
+        let taken = std::mem::take(&mut self.unreleased_bytes);
         if taken > 0 {
             self.from.flow_control().release_capacity(taken)?;
         }
-        let (bytes, is_last) = if !self.joined.is_empty() {
-            let joined = std::mem::take(&mut self.joined);
+        let (bytes, is_last) = if !self.coalesced.is_empty() {
+            let joined = std::mem::take(&mut self.coalesced);
             (joined.freeze(), self.from.is_end_stream())
         } else if let Some(data) = ready!(self.from.poll_data(cx)) {
             (data?, self.from.is_end_stream())
@@ -92,7 +92,7 @@ impl H2Body {
         } else {
             (Bytes::new(), true)
         };
-        self.taken = bytes.len();
+        self.unreleased_bytes = bytes.len();
         self.received_bytes += bytes.len() as u64;
         Poll::Ready(Ok(BodyPart::Data { bytes, is_last }))
     }
@@ -108,25 +108,29 @@ impl BodySource for H2Body {
     }
 
     fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<BodyPart>> {
-        if let Some(part) = self.kept.as_ref().and_then(|kept| kept.get(self.given)) {
-            self.given += 1;
+        if let Some(part) = self
+            .replay_parts
+            .as_ref()
+            .and_then(|kept| kept.get(self.replay_position))
+        {
+            self.replay_position += 1;
             return Poll::Ready(Ok(part.clone()));
         }
         let part = ready!(self.poll_receive(cx)).map_err(io::Error::other)?;
         if self.received_bytes > REPLAY_BYTES_MAX as u64 {
-            self.kept = None;
+            self.replay_parts = None;
         }
-        if let Some(kept) = &mut self.kept {
+        if let Some(kept) = &mut self.replay_parts {
             kept.push(part.clone());
-            self.given += 1;
+            self.replay_position += 1;
         }
         Poll::Ready(Ok(part))
     }
 
-    fn join_received(&mut self, cx: &mut Context<'_>) {
+    fn coalesce_received(&mut self, cx: &mut Context<'_>) {
         // An error ends this loop; the next `poll_part` reports it.
         while let Poll::Ready(Some(Ok(bytes))) = self.from.poll_data(cx) {
-            self.joined.extend_from_slice(&bytes);
+            self.coalesced.extend_from_slice(&bytes);
         }
     }
 }
@@ -134,7 +138,7 @@ impl BodySource for H2Body {
 /// Runs `work`, which relays a part of the body from `source`, to completion, and coalesces data
 /// that arrives meanwhile. The crate `h2` stores every frame separately, which takes many times the
 /// memory of a small message, and closes the connection when that exceeds its budget.
-pub(in super::super) async fn relay<T>(
+pub(in super::super) async fn coalesce_while<T>(
     source: &mut impl BodySource,
     work: impl Future<Output = T>,
 ) -> T {
@@ -142,7 +146,7 @@ pub(in super::super) async fn relay<T>(
     poll_fn(|cx| {
         let polled = work.as_mut().poll(cx);
         if polled.is_pending() {
-            source.join_received(cx);
+            source.coalesce_received(cx);
         }
         polled
     })
@@ -170,9 +174,10 @@ pub(super) async fn send(
         inspect(&part);
         let sent;
         (sent, is_over) = match part {
-            BodyPart::Data { bytes, is_last } => {
-                (relay(source, write(to, bytes, is_last)).await, is_last)
-            }
+            BodyPart::Data { bytes, is_last } => (
+                coalesce_while(source, write(to, bytes, is_last)).await,
+                is_last,
+            ),
             BodyPart::Trailers(trailers) => (to.send_trailers(trailers), true),
         };
         sent.map_err(|error| CopyError::To(io::Error::other(error)))?;

@@ -24,9 +24,9 @@ use super::{
         boxed_cold,
         exchange::{ClientSide, Exchange},
         h1::bridge,
-        head_error::Parsed,
+        head_error::ParseResult,
         retry::{Attempt, AttemptError, Attempts},
-        upload::{Progress, Upload, UploadEnd, pause_max},
+        upload::{Upload, UploadEnd, UploadProgress, stall_timeout},
     },
     body::{self, BodyPart, BodySource, H2Body},
     endpoint, endpoint_connection, grpc,
@@ -39,11 +39,11 @@ use crate::builtin::{
         h2_header_rewrite,
         header_fields::is_idempotent,
     },
-    metrics::{call::Call, call_meter::Meter, port_counters::Tally},
-    proxy_state::Shared,
+    metrics::{call::Call, call_meter::Meter, port_counters::CountGuard},
+    proxy_state::ProxyState,
     served_port::ServedPort,
     tcp::{connection::Caller, copy::CopyError},
-    upstream::h2_pool::{H1Permit, LinkOwner},
+    upstream::h2_pool::{ConnectionOwner, H1Permit},
 };
 
 /// Time for a client to stop its upload after an error status, if the endpoint does not read on. Dropping the stream then
@@ -55,11 +55,11 @@ const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) struct ClientConnection {
     pub(super) port: Arc<ServedPort>,
     pub(super) meter: Arc<Meter>,
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<ProxyState>,
     pub(super) caller: Caller,
     /// Client address that endpoints receive in X-Forwarded-For.
-    pub(super) name: HeaderValue,
-    pub(super) links: Arc<LinkOwner>,
+    pub(super) forwarded_for: HeaderValue,
+    pub(super) links: Arc<ConnectionOwner>,
     /// Number of uploads that continue after their response.
     pub(super) late_uploads: AtomicU64,
 }
@@ -106,14 +106,15 @@ impl ClientConnection {
                 started,
             )
         });
-        let refusal = h2_header_rewrite::prepare_request(head, &self.name, self.port.address).err();
+        let refusal =
+            h2_header_rewrite::prepare_request(head, &self.forwarded_for, self.port.address).err();
         let is_repeatable = request.body.is_empty() && is_idempotent(head.method.as_str());
-        let unset = pin!(deadline_timer::unset());
+        let unset = pin!(deadline_timer::unarmed_sleep());
         let mut exchange = Exchange {
             attempts: Attempts::new(&self.port, &self.shared, started, is_repeatable),
             caller: self.caller,
             call: Call::request(&self.meter, started),
-            refusal: refusal.map(ProxyError::Refused),
+            rejection: refusal.map(ProxyError::Refused),
             response_timeout: self.shared.limits.response_timeout,
             timer: Timer(unset),
             record,
@@ -140,7 +141,7 @@ impl ClientConnection {
 
 impl ClientSide for H2Client<'_> {
     type Request = H2Request;
-    type Head = bridge::Head;
+    type Head = bridge::BridgedHead;
 
     async fn attempt(
         &mut self,
@@ -152,7 +153,7 @@ impl ClientSide for H2Client<'_> {
         let opening = endpoint_connection::open(&self.connection.links, upstream, attempt.dial());
         let Some(link) = opening
             .await
-            .map_err(|error| AttemptError::of_dial(&error))?
+            .map_err(|error| AttemptError::from_dial_error(&error))?
         else {
             // The endpoint supports only HTTP/1.1, where each request takes a connection of its own.
             if self.permit.is_none() {
@@ -182,9 +183,9 @@ impl ClientSide for H2Client<'_> {
     fn read_head(
         &mut self,
         bytes: &[u8],
-        _: &Progress,
+        _: &UploadProgress,
         _: &mut Vec<u8>,
-    ) -> Parsed<Option<Self::Head>> {
+    ) -> ParseResult<Option<Self::Head>> {
         bridge::read_head(bytes, self)
     }
 
@@ -210,7 +211,7 @@ impl H2Client<'_> {
     /// Relays an informational response.
     pub(in super::super) fn send_interim(&mut self, head: response::Parts) {
         // Errors are ignored: sending the final response detects a client that is gone.
-        let _ = self.respond.send_informational(prepared(head));
+        let _ = self.respond.send_informational(to_client_response(head));
     }
 
     /// Relays the final response. Returns whether the connection to the endpoint can be reused: the upload was complete before the
@@ -235,12 +236,15 @@ impl H2Client<'_> {
             exchange.call.fail();
         }
         // The response to a gRPC call ends it, so an upload is of no use after that.
-        let keeps_uploading = !upload.progress.is_whole() && !self.is_grpc;
+        let keeps_uploading = !upload.progress.is_complete() && !self.is_grpc;
         if keeps_uploading && !self.is_head {
             // After a body of known length curl reads no more frames, and so misses the window for its upload.
             head.headers.remove(header::CONTENT_LENGTH);
         }
-        let Ok(mut to) = self.respond.send_response(prepared(head), body.is_empty()) else {
+        let Ok(mut to) = self
+            .respond
+            .send_response(to_client_response(head), body.is_empty())
+        else {
             return false;
         };
         let sending = body::send(body, &mut to, |part| {
@@ -250,8 +254,8 @@ impl H2Client<'_> {
                 exchange.call.fail();
             }
         });
-        let mut outcome = upload.beside(pin!(sending)).await;
-        let is_uploaded = upload.progress.is_whole();
+        let mut outcome = upload.run_alongside(pin!(sending)).await;
+        let is_uploaded = upload.progress.is_complete();
         if keeps_uploading && !is_uploaded && outcome.is_ok() {
             outcome = boxed_cold(self.finish_upload(upload, &mut to, status, attempt)).await;
         }
@@ -282,10 +286,10 @@ impl H2Client<'_> {
         attempt: &Attempt<'_>,
     ) -> Result<(), CopyError> {
         self.has_late_upload = true;
-        let _late = Tally::new(&self.connection.late_uploads);
+        let _late = CountGuard::new(&self.connection.late_uploads);
         let finishing = async {
             if status < 400 {
-                let pause_max = pause_max(status, &self.connection.shared.limits);
+                let pause_max = stall_timeout(status, &self.connection.shared.limits);
                 return upload.finish(status, pause_max, attempt).await;
             }
             let stopping = sleep(STOP_TIMEOUT);
@@ -311,7 +315,7 @@ impl H2Client<'_> {
     ///
     /// # Errors
     /// When the request had to wait, since another endpoint may be the better one now, or the client has cancelled it.
-    async fn acquire_h1(&mut self, shared: &Shared) -> Result<(), AttemptError> {
+    async fn acquire_h1(&mut self, shared: &ProxyState) -> Result<(), AttemptError> {
         let mut acquiring = pin!(self.connection.links.acquire_h1(&shared.capacity));
         self.permit = acquiring.as_mut().now_or_never();
         if self.permit.is_some() {
@@ -321,7 +325,7 @@ impl H2Client<'_> {
         let is_full = shared.capacity.permits.available_permits() == 0;
         // Mark the proxy as crowded so that idle clients are closed, as for a client that waits at
         // a listener.
-        let _waiting = is_full.then(|| Tally::new(&shared.crowded_ports));
+        let _waiting = is_full.then(|| CountGuard::new(&shared.crowded_ports));
         self.permit = tokio::select! {
             biased;
             _ = poll_fn(|cx| self.respond.poll_reset(cx)) => return Err(ProxyError::ClientGone.into()),
@@ -332,7 +336,7 @@ impl H2Client<'_> {
 }
 
 /// Converts an endpoint's head to the client's.
-fn prepared(mut head: response::Parts) -> Response<()> {
+fn to_client_response(mut head: response::Parts) -> Response<()> {
     h2_header_rewrite::prepare_response(&mut head);
     Response::from_parts(head, ())
 }

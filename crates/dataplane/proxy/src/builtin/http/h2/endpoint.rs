@@ -15,7 +15,7 @@ use super::{
     super::{
         exchange::{EndpointSide, Exchange},
         retry::{Attempt, AttemptError},
-        upload::{Progress, Upload},
+        upload::{Upload, UploadProgress},
     },
     body::{self, BodyPart, BodySource as _, H2Body},
     client::{H2Client, H2Request},
@@ -36,7 +36,7 @@ pub(super) async fn forward(
 ) -> Result<(), AttemptError> {
     let ready = poll_fn(|cx| link.sender.poll_ready(cx)).await;
     let head = to_http2(&request.head).ok_or(ProxyError::ConnectionTerminated)?;
-    let progress = Progress::new(!request.body.is_empty());
+    let progress = UploadProgress::new(!request.body.is_empty());
     let sent = ready.and_then(|()| link.sender.send_request(head, !progress.has_body));
     let (response, mut to) = sent.map_err(|_| AttemptError::Stale)?;
     let sending = pin!(async {
@@ -60,7 +60,7 @@ pub(super) async fn forward(
     // it.
     let (head, body) = {
         let received_bytes = attempt.upstream().received_bytes.load(Relaxed);
-        let host_loss = pin!(lose_host(attempt, received_bytes));
+        let host_loss = pin!(detect_host_loss(attempt, received_bytes));
         let mut endpoint = H2Endpoint {
             attempt,
             response,
@@ -129,7 +129,7 @@ impl EndpointSide<H2Client<'_>> for H2Endpoint<'_> {
 
 /// Completes when the endpoint's host does not respond, for a request that another endpoint can serve. The other
 /// requests on the connection continue, as the interruption may be short; new ones go to other endpoints.
-async fn lose_host(attempt: &Attempt<'_>, received_bytes: u64) {
+async fn detect_host_loss(attempt: &Attempt<'_>, received_bytes: u64) {
     let (upstream, pool) = (attempt.upstream(), &attempt.port.pool);
     // Any data since the request was sent shows that the host is alive.
     let is_quiet = upstream.received_bytes.load(Relaxed) == received_bytes;

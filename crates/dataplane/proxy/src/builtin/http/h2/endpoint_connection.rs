@@ -25,11 +25,11 @@ use super::{
 };
 use crate::{
     builtin::{
-        http::counted_stream::{BEGINNING_BYTES, ByteCounter, CountedStream},
+        http::counted_stream::{ByteCounter, CountedStream, SNIFF_BYTES},
         link::Link,
         upstream::{
             Upstream,
-            h2_pool::{Known, LinkOwner, ReservedStream},
+            h2_pool::{ConnectionOwner, PoolLookup, ReservedStream},
         },
     },
     lock,
@@ -49,20 +49,20 @@ const SETTINGS: u8 = 4;
 /// # Errors
 /// When the endpoint cannot be connected to.
 pub(super) async fn open(
-    client: &Arc<LinkOwner>,
+    client: &Arc<ConnectionOwner>,
     upstream: &Arc<Upstream>,
     dial: impl Future<Output = io::Result<Link>>,
 ) -> io::Result<Option<ReservedStream>> {
-    match upstream.h2_pool.known(client) {
-        Some(Known::Stream(reserved)) => return Ok(Some(reserved)),
-        Some(Known::Http1Only) => return Ok(None),
+    match upstream.h2_pool.lookup(client) {
+        Some(PoolLookup::Stream(reserved)) => return Ok(Some(reserved)),
+        Some(PoolLookup::Http1Only) => return Ok(None),
         None => {}
     }
-    let _turn = client.turn.lock().await;
+    let _turn = client.connect_lock.lock().await;
     // Another request of the client may have opened a connection during the wait.
-    match upstream.h2_pool.known(client) {
-        Some(Known::Stream(reserved)) => return Ok(Some(reserved)),
-        Some(Known::Http1Only) => return Ok(None),
+    match upstream.h2_pool.lookup(client) {
+        Some(PoolLookup::Stream(reserved)) => return Ok(Some(reserved)),
+        Some(PoolLookup::Http1Only) => return Ok(None),
         None => {}
     }
     let requests = Arc::<AtomicUsize>::default();
@@ -83,8 +83,8 @@ async fn handshake(
     let io = CountedStream {
         stream,
         byte_counter: ByteCounter::Endpoint(upstream),
-        early: Bytes::new(),
-        beginning: Some(beginning.clone()),
+        prefetched: Bytes::new(),
+        sniffed: Some(beginning.clone()),
     };
     let (sender, mut connection) = h2::client::Builder::new()
         .enable_push(false)
@@ -100,7 +100,7 @@ async fn handshake(
     let settings = poll_fn(|cx| {
         let has_ended = Pin::new(&mut connection).poll(cx).is_ready();
         let beginning = lock(&beginning);
-        let is_complete = beginning.len() == BEGINNING_BYTES;
+        let is_complete = beginning.len() == SNIFF_BYTES;
         match is_complete.then(|| beginning[3] == SETTINGS) {
             Some(true) if !has_ended => Poll::Ready(Ok(())),
             Some(_) => Poll::Ready(Err(HTTP1_ONLY_TTL)),
@@ -113,7 +113,7 @@ async fn handshake(
     let mut window = StreamWindow(STREAM_WINDOW_BYTES);
     let ended = poll_fn(move |cx| {
         // Every new request wakes this task.
-        window.follow(requests.load(Acquire), |bytes| {
+        window.adapt(requests.load(Acquire), |bytes| {
             connection.set_initial_window_size(bytes)
         });
         Pin::new(&mut connection).poll(cx)

@@ -34,19 +34,19 @@ use super::{
     h2_header_rewrite,
 };
 use crate::builtin::{
-    link::Link, metrics::call_meter::Meter, proxy_state::Shared, served_port::ServedPort,
-    tcp::connection::Caller, upstream::h2_pool::LinkOwner,
+    link::Link, metrics::call_meter::Meter, proxy_state::ProxyState, served_port::ServedPort,
+    tcp::connection::Caller, upstream::h2_pool::ConnectionOwner,
 };
 
 /// Maximum number of concurrent requests on one client connection.
 const STREAMS_MAX: u32 = 256;
-/// Flow-control window of a stream in bytes, while at most [`FULL_WINDOWS`] streams share a
+/// Flow-control window of a stream in bytes, while at most [`FULL_WINDOW_STREAMS`] streams share a
 /// connection. It shrinks to `STREAM_WINDOW_BYTES_MIN` at [`STREAMS_MAX`] streams.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const STREAM_WINDOW_BYTES_MIN: u32 = 64 << 10;
 /// Maximum number of streams on a connection that get the full window. With more, all windows
 /// shrink.
-const FULL_WINDOWS: usize = 16;
+const FULL_WINDOW_STREAMS: usize = 16;
 /// Flow-control window of a connection in bytes. Slow receivers hold up to 48 MiB of it, the sum of
 /// the initial windows of [`STREAMS_MAX`] streams opened one after the other. The rest always
 /// remains for the other streams.
@@ -65,7 +65,7 @@ struct StreamWindow(u32);
 impl StreamWindow {
     /// Adapts the window to the number of streams. `announce` fails while the peer has not confirmed the last change;
     /// the next call then tries again.
-    fn follow(&mut self, streams: usize, announce: impl FnOnce(u32) -> Result<(), h2::Error>) {
+    fn adapt(&mut self, streams: usize, announce: impl FnOnce(u32) -> Result<(), h2::Error>) {
         let wanted = stream_window(streams);
         // Hysteresis: grow the window late, so that a stream count near a threshold does not change
         // it with every request.
@@ -78,7 +78,10 @@ impl StreamWindow {
 
 /// Window of each stream while `streams` share a connection.
 fn stream_window(streams: usize) -> u32 {
-    let share = streams.div_ceil(FULL_WINDOWS).max(1).next_power_of_two();
+    let share = streams
+        .div_ceil(FULL_WINDOW_STREAMS)
+        .max(1)
+        .next_power_of_two();
     let share = u32::try_from(share).unwrap_or(u32::MAX);
     (STREAM_WINDOW_BYTES / share).max(STREAM_WINDOW_BYTES_MIN)
 }
@@ -90,13 +93,13 @@ pub(super) async fn serve(
     caller: Caller,
     port: &Arc<ServedPort>,
     meter: &Arc<Meter>,
-    shared: &Arc<Shared>,
+    shared: &Arc<ProxyState>,
 ) {
     let io = CountedStream {
         stream: Link::Tcp(client),
         byte_counter: ByteCounter::Client(port.clone()),
-        early,
-        beginning: None,
+        prefetched: early,
+        sniffed: None,
     };
     let handshake = h2::server::Builder::new()
         .max_concurrent_streams(STREAMS_MAX)
@@ -114,8 +117,10 @@ pub(super) async fn serve(
         meter: meter.clone(),
         shared: shared.clone(),
         caller,
-        name: h2_header_rewrite::address_value(shared.client_address(caller.address.ip(), port)),
-        links: Arc::new(LinkOwner::default()),
+        forwarded_for: h2_header_rewrite::address_value(
+            shared.client_address(caller.address.ip(), port),
+        ),
+        links: Arc::new(ConnectionOwner::default()),
         late_uploads: AtomicU64::new(0),
     });
     let mut streams = JoinSet::new();
@@ -123,7 +128,7 @@ pub(super) async fn serve(
     let mut pings = None;
     let mut window = StreamWindow(STREAM_WINDOW_BYTES);
     loop {
-        window.follow(streams.len(), |bytes| {
+        window.adapt(streams.len(), |bytes| {
             connection.set_initial_window_size(bytes)
         });
         tokio::select! {
@@ -131,7 +136,7 @@ pub(super) async fn serve(
             accepted = connection.accept() => match accepted {
                 Some(Ok((request, respond))) => {
                     streams.spawn(client.clone().handle_request(request, respond));
-                    if shared.ends_connections(port) && !is_retiring {
+                    if shared.should_close_clients(port) && !is_retiring {
                         is_retiring = true;
                         connection.graceful_shutdown();
                     }
@@ -186,7 +191,7 @@ mod tests {
     fn slow_streams_never_fill_the_window_of_their_connection() {
         let mut window = StreamWindow(STREAM_WINDOW_BYTES);
         let mut follow = |streams| {
-            window.follow(streams, |_| Ok(()));
+            window.adapt(streams, |_| Ok(()));
             window.0
         };
         let total: u32 = (1..=STREAMS_MAX as usize).map(&mut follow).sum();

@@ -62,7 +62,7 @@ pub(super) async fn transfer(
             Err(error) => return Err(CopyError::From(error)),
         };
         *left -= count as u64;
-        pipe.empty(to, count).await.map_err(CopyError::To)?;
+        pipe.drain_to(to, count).await.map_err(CopyError::To)?;
         moved(count);
         coop::consume_budget().await;
     }
@@ -103,7 +103,7 @@ impl Pipe {
         })
     }
 
-    async fn empty(&self, to: &TcpStream, mut count: usize) -> io::Result<()> {
+    async fn drain_to(&self, to: &TcpStream, mut count: usize) -> io::Result<()> {
         while count > 0 {
             let written = to
                 .async_io(Interest::WRITABLE, || {

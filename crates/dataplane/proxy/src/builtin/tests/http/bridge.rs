@@ -68,7 +68,7 @@ async fn closed_connection_resets_the_stream_unless_it_ends_the_body() {
         send(&mut endpoint, head).await;
         let mut body = body_of(response).await;
         drop(endpoint);
-        let end = soon("the end", body.data()).await.transpose();
+        let end = within_timeout("the end", body.data()).await.transpose();
         let end = end.map(drop).map_err(|error| error.reason());
         assert_eq!(end, expected, "{head}");
     }
@@ -83,7 +83,7 @@ async fn cancelled_request_closes_the_connection_to_the_endpoint() {
         let mut endpoint = accept_request(&mut peer).await;
         if has_head {
             send(&mut endpoint, CHUNKED).await;
-            soon("a response", &mut response).await.unwrap();
+            within_timeout("a response", &mut response).await.unwrap();
         }
         drop(response);
         assert_eq!(rest(&mut endpoint).await, "");

@@ -162,7 +162,7 @@ async fn unread_body_is_never_parsed_as_a_request() {
             skip(2).await;
         }
         let sending = async { while client.write_all(GET.as_bytes()).await.is_ok() {} };
-        soon("the end of the upload", sending).await;
+        within_timeout("the end of the upload", sending).await;
         assert!(pair.1.connections_rx.is_empty());
     }
 }
@@ -271,7 +271,7 @@ async fn http2_client_learns_whether_the_endpoint_has_declined_or_lost_its_uploa
         body.send_data(pattern(WANTED).into(), false).unwrap();
         let (request, mut left) = (call.request.body_mut(), WANTED);
         while left > 0 {
-            let data = soon("a part of the body", request.data())
+            let data = within_timeout("a part of the body", request.data())
                 .await
                 .unwrap()
                 .unwrap();

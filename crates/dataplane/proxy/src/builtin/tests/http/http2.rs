@@ -74,12 +74,12 @@ async fn http2_is_relayed_with_trailers() {
 #[tokio::test]
 async fn handover_asks_clients_to_reconnect() {
     let (successor_tx, listeners_rx) = oneshot::channel();
-    let relieved = CancellationToken::new();
-    relieved.cancel();
+    let successor_ready = CancellationToken::new();
+    successor_ready.cancel();
     let handover = ListenerHandover {
         inherited: Listeners::default(),
         successor_tx,
-        relieved,
+        successor_ready,
         outdated: CancellationToken::new(),
         home_moved: CancellationToken::new(),
         stop: CancellationToken::new(),
@@ -89,7 +89,7 @@ async fn handover_asks_clients_to_reconnect() {
     let mut plain = rig.connect().await;
     get(&mut plain, "one").await;
     let (sender, connection) = connect(&rig).await;
-    let first = soon("a response", get_many(&sender, 1).join_all()).await;
+    let first = within_timeout("a response", get_many(&sender, 1).join_all()).await;
     assert_eq!(first[0].as_ref().unwrap(), &200);
 
     // Requests in flight get responses. The client knows which ones it has not sent, and sends them
@@ -97,7 +97,7 @@ async fn handover_asks_clients_to_reconnect() {
     let racing = get_many(&sender, 100);
     rig.shutdown.cancel();
     assert_eq!(succeed("the ports", listeners_rx).await.tcp.len(), 1);
-    for outcome in soon("the responses", racing.join_all()).await {
+    for outcome in within_timeout("the responses", racing.join_all()).await {
         match outcome {
             Ok(status) => assert_eq!(status, 200),
             Err(error) => assert!(error.is_canceled(), "{error:?}"),
@@ -162,7 +162,7 @@ async fn http2_client_leaves_connections_for_other_clients() {
         tokio::spawn(respond_to_all(link, "ok"));
     }
     tokio::spawn(respond_to_all(link, "ok"));
-    for status in soon("the responses", responses.join_all()).await {
+    for status in within_timeout("the responses", responses.join_all()).await {
         assert_eq!(status.unwrap(), 200);
     }
     let status = rig

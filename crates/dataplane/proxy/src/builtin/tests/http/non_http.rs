@@ -46,7 +46,7 @@ async fn late_request_is_served() {
 #[tokio::test]
 async fn silent_client_does_not_delay_the_shutdown() {
     let mut limits = quick();
-    limits.drain_deadline = PATIENCE * 2;
+    limits.drain_deadline = STEP_TIMEOUT * 2;
     let (mut rig, mut peer) = Rig::scripted(limits).await;
     let (mut client, _silent) = (rig.connect().await, peer.connection().await);
     rig.stop().await;

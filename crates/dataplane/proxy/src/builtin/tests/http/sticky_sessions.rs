@@ -40,11 +40,11 @@ fn choices(
         )
     }));
     let port = ServedPort::new(([127, 0, 0, 1], 9000).into());
-    port.follow(&sticky(kind, &endpoints, &[]));
+    port.apply_route(&sticky(kind, &endpoints, &[]));
     let choose = |head: String| {
         let affinity = port
             .stickiness()?
-            .of_request(format!("GET / HTTP/1.1\r\n{head}\r\n\r\n").as_bytes());
+            .request_affinity(format!("GET / HTTP/1.1\r\n{head}\r\n\r\n").as_bytes());
         Some(
             port.pool
                 .pick_sticky(affinity, &[])?
@@ -186,15 +186,18 @@ async fn connection_outlasts_its_route_and_ends_with_its_instance() {
             }
             .into(),
         );
-        rig.change(|routes| routes.lasting = Arc::new([route.endpoints[0].token()].into()))
-            .await;
+        rig.change(|routes| {
+            routes.retained_instances = Arc::new([route.endpoints[0].token()].into());
+        })
+        .await;
         apply(&mut rig, route).await;
         let mut client = rig.send(GET).await;
         let mut server = peer.request().await;
         rig.unroute().await;
         send(&mut server, &ok(100, "drained")).await;
         read_until(&mut client, "drained").await;
-        rig.change(|routes| routes.lasting = Arc::default()).await;
+        rig.change(|routes| routes.retained_instances = Arc::default())
+            .await;
         assert_eq!(read_to_end(&mut client).await, RESET);
         assert!(read_to_end(&mut server).await.0.is_empty());
     }
@@ -209,13 +212,14 @@ async fn connection_from_before_the_label_is_closed_too() {
     let mut server = peer.request().await;
 
     route.balancing.get_or_insert_default().closes = true;
-    rig.change(|routes| routes.lasting = Arc::new([route.endpoints[0].token()].into()))
+    rig.change(|routes| routes.retained_instances = Arc::new([route.endpoints[0].token()].into()))
         .await;
     apply(&mut rig, route).await;
     send(&mut server, "labelled").await;
     read_until(&mut client, "labelled").await;
     rig.unroute().await;
-    rig.change(|routes| routes.lasting = Arc::default()).await;
+    rig.change(|routes| routes.retained_instances = Arc::default())
+        .await;
     assert_eq!(read_to_end(&mut client).await, RESET);
 }
 

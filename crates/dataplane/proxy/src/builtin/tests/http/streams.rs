@@ -35,7 +35,7 @@ pub(super) struct Calls(mpsc::Receiver<AcceptedStream>);
 
 impl Calls {
     pub(super) async fn next(&mut self) -> AcceptedStream {
-        soon("a call", self.0.recv()).await.unwrap()
+        within_timeout("a call", self.0.recv()).await.unwrap()
     }
 }
 
@@ -122,7 +122,7 @@ fn send_messages(mut call: AcceptedStream, message: &'static str, count: usize) 
 
 pub(super) async fn read(body: &mut RecvStream) -> Vec<u8> {
     let mut text = Vec::new();
-    while let Some(bytes) = soon("the body", body.data()).await {
+    while let Some(bytes) = within_timeout("the body", body.data()).await {
         let bytes = bytes.unwrap();
         body.flow_control().release_capacity(bytes.len()).unwrap();
         text.extend_from_slice(&bytes);
@@ -207,7 +207,7 @@ async fn small_messages_are_joined_while_their_receiver_is_slow() {
         .await;
     // The first window was full of single messages.
     let (mut bytes, mut frames) = (0, 0);
-    while let Some(part) = soon("the body", body.data()).await {
+    while let Some(part) = within_timeout("the body", body.data()).await {
         let length = part.unwrap().len();
         body.flow_control().release_capacity(length).unwrap();
         bytes += length;
@@ -228,7 +228,7 @@ async fn reset_code_of_an_endpoint_reaches_the_client() {
     ] {
         let response = call(&mut sender);
         calls.next().await.respond.send_reset(reason);
-        let error = soon("a reset", response).await.unwrap_err();
+        let error = within_timeout("a reset", response).await.unwrap_err();
         assert_eq!((error.is_reset(), error.reason()), (true, Some(reason)));
     }
 
@@ -364,7 +364,14 @@ async fn continue_response_reaches_an_http2_client() {
     assert_contains(&head, "cookie: a=1; b=2\r\n");
     send(&mut endpoint, "HTTP/1.1 100 Continue\r\n\r\n").await;
     let interim = std::future::poll_fn(|cx| response.poll_informational(cx));
-    assert_eq!(soon("100", interim).await.unwrap().unwrap().status(), 100);
+    assert_eq!(
+        within_timeout("100", interim)
+            .await
+            .unwrap()
+            .unwrap()
+            .status(),
+        100
+    );
 
     body.send_data("hello".into(), true).unwrap();
     read_until(&mut endpoint, "5\r\nhello\r\n0\r\n\r\n").await;
@@ -390,6 +397,9 @@ async fn reset_in_a_response_body_keeps_its_code() {
     let mut stream = calls.next().await.accept(false);
     let mut body = body_of(response).await;
     stream.send_reset(Reason::ENHANCE_YOUR_CALM);
-    let error = soon("the reset", body.data()).await.unwrap().unwrap_err();
+    let error = within_timeout("the reset", body.data())
+        .await
+        .unwrap()
+        .unwrap_err();
     assert_eq!(error.reason(), Some(Reason::ENHANCE_YOUR_CALM));
 }

@@ -16,7 +16,7 @@ fn oversized_values_are_rejected_at_their_head() {
         for marker in [0xdb, 0xc6, 0xc9] {
             for length in [u32::MAX / 2, 1 << 31, u32::MAX] {
                 let stream = [start, &[marker], &length.to_be_bytes()].concat();
-                assert_eq!(refused(&stream), too_large(), "{stream:02x?}");
+                assert_eq!(refused(&stream), too_large_error(), "{stream:02x?}");
             }
         }
     }
@@ -67,7 +67,7 @@ fn stream_is_capped_raw_and_inflated() {
     let outcome = (0..=STREAM_BYTES_MAX / skipped.len())
         .map(|_| decoder.feed(&skipped))
         .find(|progress| *progress != Ok(StreamProgress::NeedMore));
-    assert_eq!(outcome, Some(Err(too_large())));
+    assert_eq!(outcome, Some(Err(too_large_error())));
     // 40 MiB and one byte of zeros.
     let bomb = packet::compress(&vec![0; DECOMPRESSED_STREAM_BYTES_MAX + 1]);
     assert!(bomb.len() < 40_000);

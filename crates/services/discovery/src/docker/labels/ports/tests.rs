@@ -201,7 +201,7 @@ fn old_engines_serve_both_families_at_one_port() {
 
 #[test]
 fn port_that_only_loopback_has_gets_a_tunnel_with_a_key() {
-    use Access::{Public, Tunnel};
+    use PortAccess::{Public, Tunnel};
     let (loopback, everywhere) = (("127.0.0.1", 80, 8080), ("0.0.0.0", 80, 8081));
     for (bindings, has_gossip_key, expected) in [
         (&[loopback][..], true, &[Public, Tunnel][..]),

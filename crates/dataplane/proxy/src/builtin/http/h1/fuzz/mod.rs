@@ -13,21 +13,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-use self::reference::{Head, Kind};
+use self::reference::{Head, MessageKind};
 use super::{
-    super::head_error::Parsed,
+    super::head_error::ParseResult,
     body::BodyRelay,
     chunks::{BodyEncoding, Sender},
     endpoint_connection::H1Connection,
     head::Framing,
     request::{self, Request},
-    response::{self, ResponseMessage, Reuse},
+    response::{self, ClientReuse, ResponseMessage},
     socket::{self, Reader},
 };
 use crate::builtin::{
     fuzz_support::{
-        input::Input,
-        scripted_peer::{self, Wire},
+        input::FuzzInput,
+        scripted_peer::{self, ScriptedPeer},
     },
     link::Link,
     upstream::{Upstream, h1_pool::KeepAlive},
@@ -46,7 +46,7 @@ const REQUESTS: [&str; 4] = [
 
 /// A forwarded message.
 #[derive(Debug, PartialEq, Eq)]
-struct Forwarded {
+struct ForwardedMessage {
     /// Lines of the head, except for the date.
     lines: Vec<Vec<u8>>,
     /// `None` if the body broke off.
@@ -56,26 +56,26 @@ struct Forwarded {
 /// The proxy's end of a connection, and its peer.
 struct Relay<'a> {
     link: H1Connection,
-    wire: Wire<'a>,
+    wire: ScriptedPeer<'a>,
     text: &'a [u8],
     /// Bytes that were read from the socket.
     received: AtomicU64,
     /// Length of the complete messages so far, according to the reference.
     offset: usize,
-    forwarded: Vec<Forwarded>,
+    forwarded: Vec<ForwardedMessage>,
 }
 
-pub(in crate::builtin) async fn run(input: &Input) {
+pub(in crate::builtin) async fn run(input: &FuzzInput) {
     let at_once = forward(input, vec![&input.text]).await;
     let in_pieces = forward(input, input.pieces(&input.text)).await;
     assert_eq!(at_once, in_pieces);
 }
 
-async fn forward(input: &Input, pieces: Vec<&[u8]>) -> Vec<Forwarded> {
+async fn forward(input: &FuzzInput, pieces: Vec<&[u8]>) -> Vec<ForwardedMessage> {
     let (near, far) = scripted_peer::connection();
     let mut relay = Relay {
         link: H1Connection::fresh(Link::Tcp(near)),
-        wire: Wire::new(&far, pieces),
+        wire: ScriptedPeer::new(&far, pieces),
         text: &input.text,
         received: AtomicU64::new(0),
         offset: 0,
@@ -97,7 +97,7 @@ async fn forward(input: &Input, pieces: Vec<&[u8]>) -> Vec<Forwarded> {
     relay.forwarded
 }
 
-fn read_request(bytes: &[u8], out: &mut Vec<u8>) -> Parsed<Request> {
+fn read_request(bytes: &[u8], out: &mut Vec<u8>) -> ParseResult<Request> {
     request::read(bytes, b"10.1.2.3", ADDRESS, out, |_| ())
 }
 
@@ -123,16 +123,16 @@ impl<'a> Relay<'a> {
         for _ in 0..MESSAGES_MAX {
             let mut out = Vec::new();
             let (head, request) = self.head(|bytes| read_request(bytes, &mut out)).await?;
-            if request.refusal.is_some() {
+            if request.rejection.is_some() {
                 assert!(out.is_empty(), "a refused request is not forwarded");
                 break;
             }
             let body = BodyRelay::new(Sender::Client, request.framing, BodyEncoding::Chunks);
-            self.body(&head, Kind::Request, body, out).await?;
+            self.body(&head, MessageKind::Request, body, out).await?;
             if !request.keeps_alive {
                 break;
             }
-            assert!(head.allows_another());
+            assert!(head.allows_keep_alive());
         }
         Some(())
     }
@@ -141,7 +141,8 @@ impl<'a> Relay<'a> {
     async fn response(&mut self, request: &Request) -> Option<KeepAlive> {
         for _ in 0..MESSAGES_MAX {
             let mut out = Vec::new();
-            let read = |bytes: &[u8]| response::read(bytes, request, Reuse::Possible, &mut out);
+            let read =
+                |bytes: &[u8]| response::read(bytes, request, ClientReuse::Possible, &mut out);
             let (head, message) = self.head(read).await?;
             let response = match message {
                 ResponseMessage::Response(response) => response,
@@ -149,23 +150,24 @@ impl<'a> Relay<'a> {
                 ResponseMessage::Interim(interim) => {
                     let body =
                         BodyRelay::new(Sender::Endpoint, Framing::Empty, BodyEncoding::Plain);
-                    self.body(&head, Kind::Bodiless, body, interim).await?;
+                    self.body(&head, MessageKind::Bodiless, body, interim)
+                        .await?;
                     continue;
                 }
             };
             let is_bodiless = request.is_head || matches!(response.status, 101 | 204 | 304);
             let kind = if is_bodiless {
-                Kind::Bodiless
+                MessageKind::Bodiless
             } else {
-                Kind::Response
+                MessageKind::Response
             };
             let ends_with_connection =
-                Head::read(&out).is_some_and(|sent| sent.is_open_ended(kind));
+                Head::read(&out).is_some_and(|sent| sent.is_eof_delimited(kind));
             assert!(!(ends_with_connection && response.keeps_client));
-            let body = BodyRelay::new(Sender::Endpoint, response.framing, response.form);
+            let body = BodyRelay::new(Sender::Endpoint, response.framing, response.encoding);
             self.body(&head, kind, body, out).await?;
             let keep_alive = response.keep_alive.filter(|_| response.status != 101)?;
-            assert!(head.allows_another() && !head.is_open_ended(kind));
+            assert!(head.allows_keep_alive() && !head.is_eof_delimited(kind));
             return Some(keep_alive);
         }
         None
@@ -175,7 +177,7 @@ impl<'a> Relay<'a> {
     /// is invalid or truncated.
     async fn head<T>(
         &mut self,
-        mut parse: impl FnMut(&[u8]) -> Parsed<T>,
+        mut parse: impl FnMut(&[u8]) -> ParseResult<T>,
     ) -> Option<(Head<'a>, T)> {
         let (mut from, mut examined) = (reader(&mut self.link, &self.received), 0);
         let parsed = loop {
@@ -195,13 +197,13 @@ impl<'a> Relay<'a> {
     async fn body(
         &mut self,
         head: &Head<'_>,
-        kind: Kind,
+        kind: MessageKind,
         mut body: BodyRelay,
         mut out: Vec<u8>,
     ) -> Option<()> {
         let head_bytes = out.len();
         let mut from = reader(&mut self.link, &self.received);
-        while !body.is_over() {
+        while !body.is_finished() {
             let advancing = self
                 .wire
                 .feed(|cx| body.poll_advance(cx, &mut from, &mut out));
@@ -216,13 +218,13 @@ impl<'a> Relay<'a> {
         let lines = lines.filter(|line| !line.starts_with(b"date: "));
         let lines = lines.map(<[u8]>::to_vec).collect();
         let sent = sent_head.body(&out[head_bytes..], kind);
-        if !body.is_over() {
+        if !body.is_finished() {
             // If the body has no framing, only a reset can tell the receiver that it is truncated.
             assert!(
-                sent.is_none() || sent_head.is_open_ended(kind),
+                sent.is_none() || sent_head.is_eof_delimited(kind),
                 "a broken body looks complete"
             );
-            self.forwarded.push(Forwarded { lines, data: None });
+            self.forwarded.push(ForwardedMessage { lines, data: None });
             return None;
         }
         let sent = sent.expect("a complete body is forwarded");
@@ -236,7 +238,7 @@ impl<'a> Relay<'a> {
         self.offset += received.length;
         self.assert_consumed();
         let data = Some(sent.data);
-        self.forwarded.push(Forwarded { lines, data });
+        self.forwarded.push(ForwardedMessage { lines, data });
         Some(())
     }
 

@@ -22,7 +22,7 @@ pub(super) struct Body {
 
 /// Kind of message, which determines how its body is delimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum MessageKind {
     /// Has no body unless a header announces one.
     Request,
     /// The body runs until EOF unless a header delimits it.
@@ -61,7 +61,7 @@ impl<'a> Head<'a> {
     }
 
     /// Returns whether a further message on the connection is safe.
-    pub(super) fn allows_another(&self) -> bool {
+    pub(super) fn allows_keep_alive(&self) -> bool {
         let lists = self.values("connection");
         let mut words = lists
             .iter()
@@ -73,13 +73,15 @@ impl<'a> Head<'a> {
     }
 
     /// Returns whether only the end of the connection ends the body.
-    pub(super) fn is_open_ended(&self, kind: Kind) -> bool {
+    pub(super) fn is_eof_delimited(&self, kind: MessageKind) -> bool {
         let is_absent = |name| self.values(name).is_empty();
-        kind == Kind::Response && is_absent("content-length") && is_absent("transfer-encoding")
+        kind == MessageKind::Response
+            && is_absent("content-length")
+            && is_absent("transfer-encoding")
     }
 
     /// Panics if two readers could understand the head differently.
-    pub(super) fn assert_canonical(&self, kind: Kind) {
+    pub(super) fn assert_canonical(&self, kind: MessageKind) {
         let text = self.bytes.escape_ascii();
         let mut lines = self.bytes.split_inclusive(|byte| *byte == b'\n');
         assert!(lines.next().is_some_and(is_clean_line), "{text}");
@@ -89,7 +91,7 @@ impl<'a> Head<'a> {
             self.values("transfer-encoding"),
         );
         assert!(lengths.len() + codings.len() <= 1, "{text}");
-        if kind == Kind::Request {
+        if kind == MessageKind::Request {
             let words = self.first_line.split(u8::is_ascii_whitespace);
             assert_eq!(words.filter(|word| !word.is_empty()).count(), 3, "{text}");
             assert_eq!(self.values("host").len(), 1, "{text}");
@@ -97,11 +99,11 @@ impl<'a> Head<'a> {
     }
 
     /// Reads the body from the bytes after the head, which end with the connection. Returns `None` if it is incomplete.
-    pub(super) fn body(&self, rest: &[u8], kind: Kind) -> Option<Body> {
+    pub(super) fn body(&self, rest: &[u8], kind: MessageKind) -> Option<Body> {
         let lengths = self.values("content-length");
         let length = match (kind, &self.values("transfer-encoding")[..], lengths.last()) {
-            (Kind::Bodiless, ..) | (Kind::Request, [], None) => 0,
-            (Kind::Response, [], None) => rest.len(),
+            (MessageKind::Bodiless, ..) | (MessageKind::Request, [], None) => 0,
+            (MessageKind::Response, [], None) => rest.len(),
             (_, [], Some(last)) => {
                 let length = number(last, 10)?;
                 assert!(

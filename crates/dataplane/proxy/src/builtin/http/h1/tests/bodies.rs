@@ -6,7 +6,7 @@ use super::{
     super::{
         chunks::{BodyEncoding, ChunkError, ChunkedDecoder, Sender},
         head::may_contain_end,
-        response::{self, Reuse},
+        response::{self, ClientReuse},
     },
     read, request,
 };
@@ -14,7 +14,7 @@ use super::{
 fn pass(text: &[u8], form: BodyEncoding) -> Result<(String, usize, bool), ChunkError> {
     let (mut chunks, mut out) = (ChunkedDecoder::new(Sender::Client), Vec::new());
     let used = chunks.advance(text, form, &mut out)?;
-    Ok((String::from_utf8(out).unwrap(), used, chunks.is_over()))
+    Ok((String::from_utf8(out).unwrap(), used, chunks.is_finished()))
 }
 
 #[test]
@@ -175,13 +175,13 @@ proptest! {
     #[test]
     fn forwarded_request_is_parsed_as_the_original(head in head()) {
         let (outcome, out) = read(head.as_bytes());
-        if let Ok(Some((length, request))) = outcome && request.refusal.is_none() {
+        if let Ok(Some((length, request))) = outcome && request.rejection.is_none() {
             prop_assert_eq!(length, head.len());
             let (length, again) = read(&out).0.unwrap().unwrap();
             prop_assert_eq!(length, out.len());
             prop_assert_eq!(again.framing, request.framing);
             prop_assert_eq!(again.is_head, request.is_head);
-            prop_assert!(again.refusal.is_none());
+            prop_assert!(again.rejection.is_none());
         }
     }
 
@@ -208,7 +208,7 @@ proptest! {
             let end = end.min(text.len()).max(at);
             at += chunks.advance(&text[at..end], BodyEncoding::Chunks, &mut out).unwrap();
         }
-        prop_assert!(chunks.is_over());
+        prop_assert!(chunks.is_finished());
         prop_assert_eq!(at, used);
         prop_assert_eq!(&out, &expected);
         // The output is a body with the same data.
@@ -222,7 +222,7 @@ proptest! {
         let prefix = ["", "GET / HTTP/1.1\r\n", "HTTP/1.1 200 OK\r\n", "1\r\na\r\n"][prefix];
         let text = [prefix.as_bytes(), &bytes].concat();
         let _ = read(&text);
-        let _ = response::read(&text, &request("GET / HTTP/1.1", "").0, Reuse::Possible, &mut Vec::new());
+        let _ = response::read(&text, &request("GET / HTTP/1.1", "").0, ClientReuse::Possible, &mut Vec::new());
         let _ = ChunkedDecoder::new(Sender::Client).advance(&text, BodyEncoding::Chunks, &mut Vec::new());
         let _ = may_contain_end(&text, text.len() / 2);
     }

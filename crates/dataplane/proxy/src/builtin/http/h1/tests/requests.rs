@@ -10,7 +10,7 @@ fn verdict(text: &str) -> String {
     let (outcome, out) = read(text.as_bytes());
     let rejection = match outcome.map(|head| head.expect("a complete head").1) {
         Err(error) => error.status().as_u16().to_string(),
-        Ok(request) => match request.refusal {
+        Ok(request) => match request.rejection {
             Some(refusal) => format!("{refusal:?}"),
             None => {
                 assert_single_framing(&out, request.framing);
@@ -150,7 +150,7 @@ fn path_is_forwarded_unchanged() {
 /// Checks that a reader of the output derives the same framing.
 fn assert_single_framing(out: &[u8], framing: Framing) {
     let (_, again) = read(out).0.unwrap().unwrap();
-    assert_eq!((again.framing, again.refusal), (framing, None));
+    assert_eq!((again.framing, again.rejection), (framing, None));
     assert!(again.is_1_1);
     let text = String::from_utf8_lossy(out).to_lowercase();
     let framings = text.matches("\r\ncontent-length:").count();

@@ -5,7 +5,7 @@ use super::{
         chunks::BodyEncoding,
         head::Framing,
         request::Request,
-        response::{self, Response, ResponseMessage, Reuse},
+        response::{self, ClientReuse, Response, ResponseMessage},
     },
     request,
 };
@@ -17,7 +17,7 @@ fn get() -> Request {
 /// A valid final response, and the head for the client.
 fn response(text: &str, request: &Request) -> (Response, String) {
     let mut out = Vec::new();
-    match response::read(text.as_bytes(), request, Reuse::Possible, &mut out) {
+    match response::read(text.as_bytes(), request, ClientReuse::Possible, &mut out) {
         Ok(Some((_, ResponseMessage::Response(response)))) => {
             (response, String::from_utf8(out).unwrap())
         }
@@ -28,7 +28,7 @@ fn response(text: &str, request: &Request) -> (Response, String) {
 /// Returns the kind of a response that is not forwarded as the final one, or else the framing of its body.
 fn verdict(text: &str, request: &Request) -> String {
     let mut out = b"request".to_vec();
-    let outcome = response::read(text.as_bytes(), request, Reuse::Possible, &mut out);
+    let outcome = response::read(text.as_bytes(), request, ClientReuse::Possible, &mut out);
     let message = outcome.map(|head| head.expect("a complete head").1);
     let Ok(ResponseMessage::Response(first)) = message else {
         assert_eq!(out, b"request", "the request may be needed again");
@@ -40,7 +40,7 @@ fn verdict(text: &str, request: &Request) -> String {
     assert!(framings[0] + framings[1] <= 1, "{out}");
     // A body without a length is sent in chunks.
     let is_open = matches!(first.framing, Framing::Chunked | Framing::UntilEnd);
-    let is_chunked = first.form != BodyEncoding::Plain;
+    let is_chunked = first.encoding != BodyEncoding::Plain;
     assert_eq!(is_chunked, is_open);
     let framing = match first.framing {
         Framing::UntilEnd => Framing::Chunked,
@@ -114,7 +114,12 @@ fn folded_fields_are_joined_and_the_body_is_left_alone() {
     let text = format!("{head} Content-Length: 1\r\n 2");
     let mut out = Vec::new();
     for end in 0..=text.len() {
-        let read = response::read(&text.as_bytes()[..end], &get(), Reuse::Possible, &mut out);
+        let read = response::read(
+            &text.as_bytes()[..end],
+            &get(),
+            ClientReuse::Possible,
+            &mut out,
+        );
         let length = read.unwrap().map(|(length, _)| length);
         assert_eq!(length, (end >= head.len()).then_some(head.len()), "{end}");
     }
@@ -138,8 +143,9 @@ fn rejection_names_the_field_but_not_its_value() {
         ),
     ] {
         let head = format!("HTTP/1.1 200 OK\r\n{fields}\r\n\r\n").into_bytes();
-        let error = response::read(&head, &get(), Reuse::Possible, &mut Vec::new()).unwrap_err();
-        let text = response::rejection(&head, error).text("web");
+        let error =
+            response::read(&head, &get(), ClientReuse::Possible, &mut Vec::new()).unwrap_err();
+        let text = response::to_proxy_error(&head, error).body_text("web");
         let expected = format!("web sent a malformed response: {fault}");
         assert!(
             text.contains(&expected) && !text.contains("secret"),
@@ -158,7 +164,7 @@ fn response_to_http_1_0_ends_with_the_connection() {
     ] {
         let (response, out) = response(&format!("HTTP/1.1 200 OK\r\n{fields}\r\n"), &old);
         assert_eq!(response.keeps_client, keeps);
-        assert_eq!(response.form, BodyEncoding::Plain);
+        assert_eq!(response.encoding, BodyEncoding::Plain);
         assert!(out.starts_with("HTTP/1.0 200 OK\r\n"), "{out}");
         assert_eq!(out.contains("\nconnection: keep-alive\r"), keeps, "{out}");
         assert!(!out.contains("transfer-encoding"), "{out}");

@@ -1,0 +1,278 @@
+//! The agent state from which an explanation is built.
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use api_types::selection::{by_id, by_name};
+use discovery::{
+    SourceName,
+    docker::{ContainerDiagnosis, EngineEndpoint, Naming, diagnose_containers},
+};
+
+use net::{public_address::is_public, resolver::Resolver};
+use problem::{Code, Finding, Mark, Problem, shell_quote};
+
+use super::{DOCTOR, LISTED_MAX, as_step, port_of};
+use crate::schema::{
+    CheckFailures, CheckStatus, Homes, Host, Instance, Local, Overview, Proxy, Route, Routes,
+    SourceStatus,
+};
+
+/// Timeout for listing the Docker daemon's containers.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The API responses of one agent. They are fetched one after another, so they may be slightly
+/// inconsistent.
+#[derive(Debug, Default)]
+pub struct ExplainContext {
+    pub overview: Overview,
+    pub instances: Vec<Instance>,
+    pub hosts: Vec<Host>,
+    pub homes: Homes,
+    pub routes: Routes,
+    pub local: Local,
+    pub proxy: Proxy,
+    /// Descriptions of the failed health checks of [`ExplainContext::select_remote`].
+    pub failures: CheckFailures,
+    /// Containers of this host; needed only if the subject [`ExplainContext::is_missing`].
+    pub containers: Vec<ContainerDiagnosis>,
+    /// API port of this agent, which other agents most likely use, too.
+    pub api_port: u16,
+    /// Whether the API uses TLS.
+    pub is_tls: bool,
+}
+
+/// Settings for querying a host's container engine.
+#[derive(Debug, Clone)]
+pub struct Engine {
+    pub endpoint: EngineEndpoint,
+    pub naming: Naming,
+    pub resolver: Resolver,
+}
+
+impl Engine {
+    /// Lists all containers. Returns none if the engine does not respond; the discovery source
+    /// reports that problem.
+    pub async fn containers(&self) -> Vec<ContainerDiagnosis> {
+        let listing =
+            diagnose_containers(&self.endpoint, &self.naming, &self.resolver, ENGINE_TIMEOUT);
+        listing.await.unwrap_or_default()
+    }
+}
+
+impl ExplainContext {
+    /// Returns the instances that a subject selects. Names take precedence over ports, and ports over prefixes of IDs.
+    pub(super) fn select(&self, subject: &str) -> Vec<&Instance> {
+        let is_id = self.instances.iter().any(|instance| instance.id == subject);
+        // Instances on dead hosts are tombstones too, but unlike removed ones they are selected.
+        let mut named = Vec::from_iter(self.instances.iter());
+        named.retain(|instance| instance.name == subject && !instance.is_removed());
+        if named.is_empty() {
+            named = by_name(subject, &self.instances);
+        }
+        if named.is_empty()
+            && port_of(subject).is_none()
+            && let [name] = self.qualified_names(subject)[..]
+        {
+            named = self.select(name);
+        }
+        if is_id || (named.is_empty() && port_of(subject).is_none()) {
+            return by_id(subject, &self.instances);
+        }
+        named
+    }
+
+    /// Returns the qualified names of the services with this Compose service name. Removed services
+    /// are returned only if there are no others.
+    pub(super) fn qualified_names(&self, short_name: &str) -> Vec<&str> {
+        let mut instances = Vec::from_iter(&self.instances);
+        instances.retain(|instance| instance.short_name() == Some(short_name));
+        if !instances.iter().all(|instance| instance.is_removed()) {
+            instances.retain(|instance| !instance.is_removed());
+        }
+        Vec::from_iter(BTreeSet::from_iter(
+            instances.iter().map(|instance| &*instance.name),
+        ))
+    }
+
+    /// Returns the selected instances whose health checks run on other hosts.
+    pub fn select_remote(&self, subject: &str) -> Vec<&Instance> {
+        let mut selected = self.select(subject);
+        selected.retain(|instance| !self.is_own(instance));
+        selected
+    }
+
+    /// Returns whether the subject is a name or an ID that no existing instance has.
+    pub fn is_missing(&self, subject: &str) -> bool {
+        port_of(subject).is_none() && self.select(subject).into_iter().all(Instance::is_gone)
+    }
+
+    /// Returns whether the agent itself announces the instance. A static file may name hosts that have no agent.
+    pub(super) fn is_own(&self, instance: &Instance) -> bool {
+        instance.hostname == self.overview.hostname || self.check(instance).is_some()
+    }
+
+    /// Returns whether the agent announces pods, and no containers.
+    pub(super) fn has_pods(&self) -> bool {
+        let has = |source: SourceName| self.local.sources.contains_key(source.as_str());
+        has(SourceName::Kubernetes) && !has(SourceName::Docker)
+    }
+
+    /// Returns the agent's health check of the instance, if the agent checks it.
+    pub(super) fn check(&self, instance: &Instance) -> Option<&CheckStatus> {
+        let check = self.local.checks.get(&instance.id);
+        check.filter(|_| !instance.is_gone())
+    }
+
+    /// Returns the routes of a service, of all kinds.
+    pub(super) fn routes_of(&self, service: &str) -> impl Iterator<Item = &Route> {
+        let all = &self.routes;
+        let routes = all
+            .routes
+            .iter()
+            .chain(&all.udp_routes)
+            .chain(&all.named_routes);
+        routes.filter(move |route| route.service == service)
+    }
+
+    pub(super) fn host(&self, name: &str) -> Option<&Host> {
+        self.hosts.iter().find(|host| host.name == name)
+    }
+
+    /// Returns the problem that says that the agent's whole host is drained.
+    pub(super) fn host_drain(&self) -> Option<&Problem> {
+        let mut problems = self.local.problems.iter();
+        problems.find(|problem| problem.code == Some(Code::HostDrained))
+    }
+
+    /// Returns the problem that says that other hosts cannot connect to the agent.
+    pub(super) fn unreachable_address(&self) -> Option<&Problem> {
+        let mut problems = self.local.problems.iter();
+        problems.find(|problem| problem.part == "address")
+    }
+
+    /// Returns why the agent has no routes yet, if it is starting.
+    pub(super) fn startup_reason(&self) -> Option<String> {
+        let status = &self.overview.status;
+        let awaited = status.awaited.join(", ");
+        let is_starting = !status.ready && status.staleness_warning().is_none();
+        is_starting.then(|| format!("the agent has just started and waits for: {awaited}"))
+    }
+
+    /// Adds the command that explains an instance on its own host.
+    pub(super) fn suggest_remote_explain(&self, instance: &Instance, problem: Problem) -> Problem {
+        let command = format!("sidecar explain {}", shell_quote(&instance.id));
+        // A guest is not meant to reach the API of a host.
+        let host = self
+            .host(&instance.hostname)
+            .filter(|_| self.overview.guest.is_none());
+        // If this API is closed to public addresses, the other host's most likely is too.
+        let is_open = |ip: &IpAddr| !(self.overview.closed_to_public && is_public(*ip));
+        let Some(ip) = host.and_then(Host::ip).filter(is_open) else {
+            let place = format!("on {}", instance.hostname);
+            return problem.fix(place).run(command);
+        };
+        let address = SocketAddr::new(ip, self.api_port);
+        let scheme = if self.is_tls { "https://" } else { "" };
+        let address = shell_quote(&format!("{scheme}{address}"));
+        problem.run(format!("{command} --addr {address}"))
+    }
+
+    /// Returns the registered problems with the given part and subject, as explanation steps.
+    pub(super) fn problems(
+        &self,
+        (part, subject): (&str, &str),
+        step: &str,
+        state: Mark,
+    ) -> Vec<Finding> {
+        let problems = self.local.problems.iter();
+        let problems =
+            problems.filter(|problem| problem.part == part && problem.subject == subject);
+        problems
+            .take(LISTED_MAX)
+            .map(|problem| as_step(step, state, problem))
+            .collect()
+    }
+
+    /// Returns the registered problems for `part` and `subject`, or the fallback `plain` if there
+    /// are none. Either way, `plain` sets the step name and result.
+    pub(super) fn registered_or(&self, part: &str, subject: &str, plain: Problem) -> Vec<Finding> {
+        let plain = Finding::from(plain);
+        let problems = self.problems((part, subject), &plain.step, plain.state);
+        match problems.is_empty() {
+            true => vec![plain],
+            false => problems,
+        }
+    }
+
+    /// Reports a discovery source.
+    pub(super) fn source(&self, name: &str, source: &SourceStatus) -> Vec<Finding> {
+        let what = source.describe(name);
+        let Some(trouble) = &source.trouble else {
+            return vec![Finding::ok("source", what)];
+        };
+        let part = SourceName::from_name(name).map_or(name, |source| source.component());
+        let plain = Problem::warning("source", what).because(trouble);
+        self.registered_or(part, "", plain.run(DOCTOR))
+    }
+
+    /// Reports the peers that match `is_concerned` and to which the agent's host cannot connect.
+    pub(super) fn unreachable_peer_steps(
+        &self,
+        state: Mark,
+        is_concerned: impl Fn(&str) -> bool,
+    ) -> Vec<Finding> {
+        let clusters = self.local.cluster.iter();
+        let paths = clusters.flat_map(|cluster| &cluster.unreachable_peers);
+        let paths = paths.filter(|path| is_concerned(&path.peer));
+        let steps = paths.flat_map(|path| {
+            let (own, peer) = (&self.overview.hostname, &path.peer);
+            let what = format!("{own} cannot connect to {peer} at {}", path.address);
+            let plain = Problem::failed("network", what).because(&path.reason);
+            self.registered_or("network", peer, plain.run(DOCTOR))
+        });
+        steps.map(|step| Finding { state, ..step }).collect()
+    }
+
+    /// Reports the containers, pods and files of this host whose problems or discovery diagnostics
+    /// mention one of `names`.
+    pub(super) fn diagnostics(&self, names: &[&str]) -> Vec<Finding> {
+        let is_named = |text: &str| names.iter().any(|name| mentions(text, name));
+        let problems = self.local.problems.iter().filter(|problem| {
+            let texts = [&problem.subject, &problem.what, &problem.cause];
+            SourceName::ALL
+                .map(SourceName::component)
+                .contains(&&*problem.part)
+                && !problem.subject.is_empty()
+                && texts.into_iter().any(|text| is_named(text))
+        });
+        let mut steps: Vec<Finding> = problems
+            .map(|problem| as_step("remark", Mark::Warning, problem))
+            .collect();
+        for remarked in &self.local.remarks {
+            let (subject, mut problems) = (&remarked.subject, self.local.problems.iter());
+            let is_registered = problems.any(|problem| problem.subject == *subject);
+            for remark in &remarked.remarks {
+                if !is_registered && (is_named(subject) || is_named(remark)) {
+                    steps.push(Problem::warning("remark", subject).because(remark).into());
+                }
+            }
+        }
+        steps.truncate(LISTED_MAX);
+        steps
+    }
+}
+
+/// Returns whether `text` contains `word` as a whole name, not as part of a longer one.
+fn mentions(text: &str, word: &str) -> bool {
+    let is_part = |char: char| char.is_alphanumeric() || matches!(char, '-' | '_' | '.');
+    !word.is_empty()
+        && text.match_indices(word).any(|(at, _)| {
+            let before = text[..at].chars().next_back();
+            let after = text[at + word.len()..].chars().next();
+            !before.is_some_and(is_part) && !after.is_some_and(is_part)
+        })
+}

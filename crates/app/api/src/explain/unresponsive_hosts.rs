@@ -1,0 +1,45 @@
+//! Explanation steps for instances that stay in their routes while their host is unresponsive.
+
+use catalog::SILENCE_GRACE;
+use problem::{Finding, Problem};
+
+use super::{ExplainContext, LISTED_MAX};
+use crate::schema::{Endpoint, Instance, Route};
+
+/// Reports the instances of a route whose hosts are unresponsive.
+pub(super) fn route_steps(route: &Route) -> impl Iterator<Item = Finding> {
+    let listed = route.silent.iter().take(LISTED_MAX);
+    listed.map(|endpoint| waiting_step(route, endpoint))
+}
+
+/// Reports the routes that keep an instance although its host is unresponsive.
+pub(super) fn instance_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
+    let is_instance =
+        |endpoint: &&Endpoint| endpoint.hostname == instance.hostname && endpoint.id == instance.id;
+    let routes = world.routes_of(&instance.name);
+    let steps = routes
+        .filter_map(|route| Some(waiting_step(route, route.silent.iter().find(is_instance)?)));
+    steps.take(LISTED_MAX).collect()
+}
+
+fn waiting_step(route: &Route, Endpoint { id, hostname, .. }: &Endpoint) -> Finding {
+    let is_used_by_all = route
+        .endpoints
+        .iter()
+        .any(|used| used.hostname == *hostname);
+    let who = if is_used_by_all {
+        "clients"
+    } else {
+        "sessions"
+    };
+    let (port, grace) = (route.service_port, SILENCE_GRACE.as_secs());
+    Problem::warning(
+        "route",
+        format!("{who} of {port} wait for {id} at {hostname}"),
+    )
+    .because(format!(
+        "that host does not respond; it has {grace} s to return after it was declared dead"
+    ))
+    .run("sidecar members")
+    .into()
+}

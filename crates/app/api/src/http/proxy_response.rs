@@ -1,0 +1,135 @@
+//! `/api/v2/proxy`: traffic of the built-in data plane, by ServicePort and endpoint.
+
+use proxy::builtin::{
+    BUCKET_BOUNDS_MICROS, EndpointStatus, ListenState, PlaneStatus, PortStatus, RequestStatus,
+    TunnelStatus,
+};
+
+use super::routes_response::{address_and_via, mode};
+use crate::schema::{Mode, Proxy, ProxyEndpoint, ProxyPort, Requests, Tunnels};
+
+/// Builds the response from the built-in proxy's status.
+pub(super) fn build(plane: &PlaneStatus) -> Proxy {
+    let (tcp, udp) = (plane.ports.iter(), plane.udp.iter());
+    let tcp = tcp.map(|(number, status)| port(*number, status, status.mode.into()));
+    let udp = udp.map(|(number, status)| port(*number, status, Mode::Udp));
+    let stand_ins = plane.stand_ins.services.iter().map(|stand_in| {
+        let ports = stand_in.ports.iter();
+        let ports = ports.map(|((protocol, number), status)| {
+            port(*number, status, mode(*protocol, status.mode))
+        });
+        (stand_in.service.clone(), ports.collect())
+    });
+    Proxy {
+        connections_open: plane.connections_open,
+        connections_max: plane.connections_max,
+        accept_failures: plane.accept_failures,
+        access_lines_dropped: plane.access_lines_dropped,
+        ports: tcp.collect(),
+        udp_ports: udp.collect(),
+        stand_ins: stand_ins.collect(),
+        tunnels: plane.tunnels.as_ref().map(tunnels),
+    }
+}
+
+fn tunnels(tunnels: &TunnelStatus) -> Tunnels {
+    Tunnels {
+        connections_open: tunnels.connections_open,
+        handshakes_total: tunnels.handshakes_total,
+        rejected_total: tunnels.rejected_total,
+        streams_open: tunnels.streams_open,
+        streams_total: tunnels.streams_total,
+        streams_refused: tunnels.streams_refused,
+        to_instances_bytes: tunnels.to_instances_bytes,
+        to_hosts_bytes: tunnels.to_hosts_bytes,
+    }
+}
+
+fn port(service_port: u16, port: &PortStatus, mode: Mode) -> ProxyPort {
+    let trouble = match &port.listen {
+        ListenState::Failed(error) => Some(error.to_string()),
+        ListenState::Starting | ListenState::Listening => None,
+    };
+    let listening = port.listen == ListenState::Listening;
+    ProxyPort {
+        service_port,
+        service: port.service.clone(),
+        mode,
+        listening,
+        intake: listening.then(|| port.interception_mode()),
+        trouble,
+        connections_open: port.connections_open,
+        connections_total: port.connections_total,
+        connections_unserved: port.connections_unserved,
+        refused_total: port.refused_total,
+        last_refused: port.last_refused,
+        refused_earlier: port.refused_earlier.clone(),
+        connect_failures: port.connect_failures,
+        to_endpoints_bytes: port.to_endpoints_bytes,
+        to_clients_bytes: port.to_clients_bytes,
+        requests_total: port.requests_total,
+        retries_total: port.retries_total,
+        own_answers: port.own_answers.clone(),
+        endpoints: port.endpoints.iter().map(endpoint).collect(),
+    }
+}
+
+fn endpoint(endpoint: &EndpointStatus) -> ProxyEndpoint {
+    let (address, via) = address_and_via(endpoint.destination());
+    ProxyEndpoint {
+        address,
+        via,
+        in_flight: endpoint.connections_open,
+        connections_total: endpoint.connections_total,
+        connect_failures: endpoint.connect_failures,
+        avoided: endpoint.avoided,
+        ejections: endpoint.ejections,
+        sent_bytes: endpoint.sent_bytes,
+        received_bytes: endpoint.received_bytes,
+        requests: endpoint.requests.as_ref().map(requests),
+    }
+}
+
+fn requests(requests: &RequestStatus) -> Requests {
+    let classes = ["1xx", "2xx", "3xx", "4xx", "5xx"].map(str::to_owned);
+    let count: u64 = requests.buckets.iter().sum();
+    let mean = requests.sum_micros as f64 / 1e3 / count as f64;
+    Requests {
+        by_class: classes.into_iter().zip(requests.by_class).collect(),
+        failed: requests.failed,
+        mean_ms: (count > 0).then_some((mean * 1e3).round() / 1e3),
+        p50_ms: quantile(&requests.buckets, 0.5),
+        p99_ms: quantile(&requests.buckets, 0.99),
+    }
+}
+
+/// Returns the upper bound of the bucket that contains this quantile, in milliseconds; `None`
+/// without samples, or beyond the last bound.
+fn quantile(buckets: &[u64], part: f64) -> Option<f64> {
+    let count: u64 = buckets.iter().sum();
+    let wanted = (count as f64 * part).ceil() as u64;
+    let mut seen = 0;
+    let at = buckets.iter().position(|in_bucket| {
+        seen += in_bucket;
+        seen >= wanted && count > 0
+    })?;
+    let bound = BUCKET_BOUNDS_MICROS.get(at)?;
+    Some(*bound as f64 / 1e3)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quantiles_are_upper_bucket_bounds() {
+        let mut buckets = [0; BUCKET_BOUNDS_MICROS.len() + 1];
+        assert_eq!(quantile(&buckets, 0.5), None);
+        buckets[1] = 98;
+        buckets[4] = 1;
+        buckets[BUCKET_BOUNDS_MICROS.len()] = 1;
+        assert_eq!(quantile(&buckets, 0.5), Some(1.0));
+        assert_eq!(quantile(&buckets, 0.99), Some(10.0));
+        assert_eq!(quantile(&buckets, 1.0), None);
+    }
+}

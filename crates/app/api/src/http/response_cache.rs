@@ -1,0 +1,272 @@
+//! Cache of the large response bodies. Each is encoded at most once per snapshot and shared by all
+//! clients.
+//!
+//! Only one body of each kind is encoded at a time, outside the tasks that serve requests.
+//! Concurrent requests wait for it and receive the body of a snapshot no older than the request.
+//! During a burst of changes this limits the work to one CPU per kind, and no client reads state
+//! older than its request.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, OnceLock},
+};
+
+use axum::http::request::Parts;
+use bytes::Bytes;
+use catalog::{LocalHost, Service, Snapshot, json};
+use sys::task::blocking;
+use tokio::sync::watch;
+
+use super::{
+    access::remote_client,
+    encoded::{CachedEncodings, EncodedBody},
+    service_responses::{Totals, encode_instances, encode_summaries},
+};
+use crate::local_state;
+use routes::{Routes, View};
+
+/// The kinds of response body that cover the whole catalog.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CatalogBodyKind {
+    /// Services by name, with the cluster members, indented.
+    Services,
+    /// The whole state.
+    State,
+    /// The whole state as a client on this host sees it: see [`local_state`].
+    LocalState,
+    /// Services by name only.
+    ByName,
+    /// `/api/v2/services`.
+    Summaries,
+    /// `/api/v2/instances` without a filter.
+    Instances,
+}
+
+impl CatalogBodyKind {
+    /// Returns the kind of state document for the client of a request.
+    pub(super) fn state_for(head: &Parts) -> Self {
+        match remote_client(head) {
+            Some(_) => Self::State,
+            None => Self::LocalState,
+        }
+    }
+}
+
+/// Number of [`CatalogBodyKind`] variants.
+const BODY_KINDS: usize = 6;
+
+/// The kinds of response body that cover one service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum ServiceBodyKind {
+    /// `/api/services/NAME.json`.
+    Listing,
+    /// `/api/v2/services/NAME`.
+    Instances,
+}
+
+/// A snapshot and the response bodies encoded from it so far.
+#[derive(Debug)]
+pub(super) struct CachedBodies {
+    /// The snapshot from which the bodies are encoded.
+    pub(super) snapshot: Arc<Snapshot>,
+    routes: Arc<Routes>,
+    host: Arc<LocalHost>,
+    encoded: [CachedEncodings; BODY_KINDS],
+    by_name: OnceLock<HashMap<String, Vec<Arc<Service>>>>,
+    of_services: Mutex<HashMap<(ServiceBodyKind, String), Bytes>>,
+    counts: OnceLock<Totals>,
+}
+
+impl CachedBodies {
+    fn from_view(view: &View) -> Self {
+        Self {
+            snapshot: view.catalog.clone(),
+            routes: view.routes.clone(),
+            host: view.host.clone(),
+            encoded: Default::default(),
+            by_name: OnceLock::new(),
+            of_services: Mutex::default(),
+            counts: OnceLock::new(),
+        }
+    }
+
+    /// Returns a version that increases with each view that changes a response body. It includes
+    /// the route number, because routes can change without the catalog, as when a service gets a
+    /// new home.
+    pub(super) fn version(&self) -> (u64, u64) {
+        (self.snapshot.version, self.routes.number)
+    }
+
+    fn get_or_encode(&self, kind: CatalogBodyKind, accepts_gzip: bool) -> EncodedBody {
+        let snapshot = &self.snapshot;
+        self.encoded[kind as usize].get_or_encode(accepts_gzip, || match kind {
+            CatalogBodyKind::Services => json::encode_services(snapshot),
+            CatalogBodyKind::State => json::encode_state(snapshot),
+            CatalogBodyKind::LocalState => {
+                json::encode_state(&local_state::for_local_client(snapshot, &self.host))
+            }
+            CatalogBodyKind::ByName => json::encode_by_name(snapshot),
+            CatalogBodyKind::Summaries => {
+                encode_summaries(snapshot, &self.routes, &self.host.homes)
+            }
+            CatalogBodyKind::Instances => {
+                encode_instances(snapshot, None, snapshot.services_including_departed())
+            }
+        })
+    }
+
+    /// Returns the instances of a service, ordered by host and ID; `None` if there are none.
+    fn service(&self, name: &str) -> Option<&[Arc<Service>]> {
+        let by_name = self.by_name.get_or_init(|| {
+            let mut names: HashMap<String, Vec<Arc<Service>>> = HashMap::new();
+            for service in self.snapshot.services_including_departed() {
+                let name = service.name.clone();
+                names.entry(name).or_default().push(service.clone());
+            }
+            names
+        });
+        by_name.get(name).map(Vec::as_slice)
+    }
+
+    /// Returns the response body for one service; `None` if it has no instances.
+    pub(super) fn service_body(&self, form: ServiceBodyKind, name: &str) -> Option<Bytes> {
+        let services = self.service(name)?;
+        // The cache holds at most one entry per service and form: names without instances have returned above.
+        let of_services = || sys::lock(&self.of_services);
+        let key = (form, name.to_owned());
+        if let Some(document) = of_services().get(&key) {
+            return Some(document.clone());
+        }
+        let document = Bytes::from(match form {
+            ServiceBodyKind::Listing => json::encode_service_list(&self.snapshot, name)?,
+            ServiceBodyKind::Instances => {
+                encode_instances(&self.snapshot, Some(name), services.iter())
+            }
+        });
+        of_services().insert(key, document.clone());
+        Some(document)
+    }
+
+    /// Number of services and instances.
+    pub(super) fn counts(&self) -> &Totals {
+        self.counts
+            .get_or_init(|| Totals::from_snapshot(&self.snapshot))
+    }
+}
+
+/// Caches the response bodies of the newest snapshot.
+#[derive(Debug)]
+pub(super) struct ResponseCache {
+    pub(super) views_rx: watch::Receiver<Arc<View>>,
+    /// Held only to read or replace the pointer, never while encoding or writing.
+    latest: Mutex<Arc<CachedBodies>>,
+    /// One lock per kind, held while a body of that kind is encoded.
+    encode_locks: [tokio::sync::Mutex<()>; BODY_KINDS],
+}
+
+impl ResponseCache {
+    pub(super) fn new(views_rx: watch::Receiver<Arc<View>>) -> Self {
+        let first = views_rx.borrow().clone();
+        Self {
+            views_rx,
+            latest: Mutex::new(Arc::new(CachedBodies::from_view(&first))),
+            encode_locks: Default::default(),
+        }
+    }
+
+    /// Returns the cache entry of the newest snapshot, never an older one than was returned before.
+    pub(super) fn latest(&self) -> Arc<CachedBodies> {
+        let newest = self.views_rx.borrow().clone();
+        let mut latest = sys::lock(&self.latest);
+        if (newest.catalog.version, newest.routes.number) > latest.version() {
+            *latest = Arc::new(CachedBodies::from_view(&newest));
+        }
+        latest.clone()
+    }
+
+    /// Returns a response body of the newest snapshot, with the cache entry that it belongs to.
+    pub(super) async fn get(
+        &self,
+        kind: CatalogBodyKind,
+        accepts_gzip: bool,
+    ) -> (Arc<CachedBodies>, EncodedBody) {
+        let ready = |documents: Arc<CachedBodies>| {
+            let content = documents.encoded[kind as usize].cached(accepts_gzip)?;
+            Some((documents, content))
+        };
+        if let Some(ready) = ready(self.latest()) {
+            return ready;
+        }
+        let _lock = self.encode_locks[kind as usize].lock().await;
+        // Read the newest snapshot again: its document serves all requests that arrived while the previous one was
+        // encoded.
+        let documents = self.latest();
+        match ready(documents.clone()) {
+            Some(ready) => ready,
+            None => {
+                blocking(move || {
+                    (
+                        documents.clone(),
+                        documents.get_or_encode(kind, accepts_gzip),
+                    )
+                })
+                .await
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::http::{encoded::GZIP_FROM_BYTES, tests::recorded_state};
+
+    #[tokio::test]
+    async fn document_is_encoded_once_per_snapshot() {
+        let mut snapshot = Snapshot::empty("web-01", "lab");
+        let (views_tx, views_rx) = watch::channel(Arc::new(View::from_snapshot(snapshot.clone())));
+        let cache = ResponseCache::new(views_rx);
+        let state = async || cache.get(CatalogBodyKind::State, false).await.1.bytes;
+        assert_eq!(state().await.as_ptr(), state().await.as_ptr());
+        snapshot.version += 1;
+        snapshot.cluster_name = "other".into();
+        views_tx.send_replace(Arc::new(View::from_snapshot(snapshot)));
+        assert!(String::from_utf8_lossy(&state().await).contains("other"));
+    }
+
+    #[test]
+    fn new_routes_alone_renew_the_documents() {
+        let mut view = View::empty("web-01", "lab");
+        let (views_tx, views_rx) = watch::channel(Arc::new(view.clone()));
+        let cache = ResponseCache::new(views_rx);
+        Arc::make_mut(&mut view.routes).number = 7;
+        views_tx.send_replace(Arc::new(view));
+        assert_eq!(cache.latest().routes.number, 7);
+    }
+
+    #[test]
+    fn only_large_documents_are_compressed_and_only_once() {
+        let documents =
+            CachedBodies::from_view(&View::from_snapshot(recorded_state("api-state.json")));
+        let [plain, first, second] = [false, true, true]
+            .map(|gzip| documents.get_or_encode(CatalogBodyKind::Services, gzip));
+        assert!(!plain.is_gzipped && plain.bytes.len() > GZIP_FROM_BYTES);
+        assert!(first.is_gzipped && first.bytes.len() < plain.bytes.len() / 3);
+        assert_eq!(first.bytes.as_ptr(), second.bytes.as_ptr());
+        let small = documents.get_or_encode(CatalogBodyKind::Summaries, true);
+        assert!(!small.is_gzipped && small.bytes.starts_with(b"{\"version\":"));
+    }
+
+    #[test]
+    fn service_document_is_encoded_once_per_snapshot() {
+        let documents =
+            CachedBodies::from_view(&View::from_snapshot(recorded_state("api-state.json")));
+        for form in [ServiceBodyKind::Listing, ServiceBodyKind::Instances] {
+            let first = documents.service_body(form, "frontend").unwrap();
+            let again = documents.service_body(form, "frontend").unwrap();
+            assert_eq!(first.as_ptr(), again.as_ptr());
+            assert_eq!(documents.service_body(form, "unknown"), None);
+        }
+        assert_eq!(documents.service("frontend").unwrap().len(), 3);
+    }
+}

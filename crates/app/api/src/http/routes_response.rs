@@ -1,0 +1,92 @@
+//! `/api/v2/routes`: the routes with an endpoint, and the instances that are excluded, with the reason. Every
+//! data plane of this host serves exactly these routes. Routes without an endpoint are not listed.
+
+use catalog::{Protocol, ProxyMode};
+use routes::{Destination, Endpoint, Exclusion, ExclusionReason, Route, Routes};
+
+use crate::schema::{self, Mode, RouteObstacle};
+
+/// Converts the routing table to its API representation.
+pub fn build(routes: &Routes) -> schema::Routes {
+    let (tcp, udp) = (routes.served_routes(), routes.udp.iter());
+    let named = routes.named.values().flat_map(|service| &service.ports);
+    let named = named.filter(|(_, named)| !named.is_vacant());
+    schema::Routes {
+        routes: Vec::from_iter(tcp.map(|(port, tcp)| route(port, tcp, tcp.mode.into()))),
+        udp_routes: Vec::from_iter(udp.map(|(port, udp)| route(*port, udp, Mode::Udp))),
+        named_routes: Vec::from_iter(
+            named.map(|((protocol, port), named)| route(*port, named, mode(*protocol, named.mode))),
+        ),
+        excluded: routes.excluded.iter().map(exclusion).collect(),
+    }
+}
+
+/// Returns a port's mode as the API reports it.
+pub(super) fn mode(protocol: Protocol, mode: ProxyMode) -> Mode {
+    match protocol {
+        Protocol::Tcp => mode.into(),
+        Protocol::Udp => Mode::Udp,
+    }
+}
+
+fn route(service_port: u16, route: &Route, mode: Mode) -> schema::Route {
+    schema::Route {
+        service_port,
+        service: route.service.clone(),
+        mode,
+        endpoints: route.endpoints.iter().map(endpoint).collect(),
+        reserve: route.reserve.iter().map(endpoint).collect(),
+        silent: route.silent.iter().map(endpoint).collect(),
+        private: route.is_private,
+        balancing: route.balancing.as_ref().map(|balancing| schema::Balancing {
+            sticky: balancing.sticky.as_ref().map(ToString::to_string),
+            closes: balancing.closes,
+            draining: balancing.draining.iter().map(endpoint).collect(),
+            standby: balancing.standby.iter().map(endpoint).collect(),
+        }),
+    }
+}
+
+fn endpoint(endpoint: &Endpoint) -> schema::Endpoint {
+    let (address, via) = address_and_via(endpoint.destination());
+    schema::Endpoint {
+        hostname: endpoint.hostname.clone(),
+        id: endpoint.id.clone(),
+        address,
+        via,
+        weight: endpoint.weight,
+    }
+}
+
+/// Returns the address of the instance, and that of the tunnel if there is one.
+pub(super) fn address_and_via(destination: Destination) -> (String, Option<String>) {
+    let via = destination.via().map(|via| via.to_string());
+    (destination.instance().to_string(), via)
+}
+
+fn exclusion(exclusion: &Exclusion) -> schema::Exclusion {
+    schema::Exclusion {
+        service_port: exclusion.service_port,
+        protocol: exclusion.protocol.as_str().into(),
+        service: exclusion.service.clone(),
+        hostname: exclusion.hostname.clone(),
+        id: exclusion.id.clone(),
+        reason: reason(&exclusion.reason),
+        explanation: exclusion.reason.to_string(),
+    }
+}
+
+/// Returns the stable identifier of a reason.
+pub(super) fn reason(reason: &ExclusionReason) -> RouteObstacle {
+    match reason {
+        ExclusionReason::PortOwnedBy(_) | ExclusionReason::PortReserved => RouteObstacle::PortOwned,
+        ExclusionReason::UnknownMode(_) => RouteObstacle::UnknownMode,
+        ExclusionReason::ModeDiffers(_) => RouteObstacle::ModeDiffers,
+        ExclusionReason::NoAddress(_) => RouteObstacle::NoAddress,
+        ExclusionReason::OnLoopback(_) => RouteObstacle::OnLoopback,
+        ExclusionReason::NoPort => RouteObstacle::NoPort,
+        ExclusionReason::NoKey => RouteObstacle::NoKey,
+        ExclusionReason::NoTunnel => RouteObstacle::NoTunnel,
+        ExclusionReason::SecondCopy(_) => RouteObstacle::SecondCopy,
+    }
+}

@@ -1,0 +1,251 @@
+//! Response bodies of `/api/v2` for services and their instances. Pure functions of a snapshot and
+//! its routes.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use catalog::{Homes, Service, Snapshot};
+
+use routes::Routes;
+use serde::{Serialize, Serializer};
+
+use crate::schema::{
+    Condition, ConditionContext, Counts, Instance, Instances, ServiceSummary, ServiceTraffic,
+    Services, by_name, encode,
+};
+
+/// Number of instances and services in a snapshot.
+#[derive(Debug)]
+pub(super) struct Totals {
+    pub(super) instances: Counts,
+    /// Services with an instance that is not removed.
+    pub(super) services: usize,
+}
+
+impl Totals {
+    pub(super) fn from_snapshot(snapshot: &Snapshot) -> Self {
+        let existing = snapshot
+            .services_including_departed()
+            .filter(|record| !is_removed(snapshot, record));
+        let names: BTreeSet<&str> = existing.map(|service| service.name.as_str()).collect();
+        Self {
+            instances: Counts::from_instances(snapshot, snapshot.services_including_departed()),
+            services: names.len(),
+        }
+    }
+}
+
+fn is_removed(snapshot: &Snapshot, record: &Service) -> bool {
+    record.is_tombstone() && !snapshot.is_down(record)
+}
+
+/// Marks the services of a traffic summary that are down. This includes services that still get
+/// traffic after the catalog has forgotten them.
+pub(super) fn mark_down(snapshot: &Snapshot, homes: &Homes, services: &mut [ServiceTraffic]) {
+    let (by_name, expected) = (by_name(snapshot), ConditionContext::new(snapshot, homes));
+    for service in services {
+        let instances = by_name.get(&*service.name).map_or(&[][..], Vec::as_slice);
+        service.down = Condition::of(instances, &expected, service.failing) == Condition::Down;
+    }
+}
+
+/// `/api/v2/services`: one summary per service.
+pub(super) fn encode_summaries(snapshot: &Snapshot, routes: &Routes, homes: &Homes) -> String {
+    let expected = ConditionContext::new(snapshot, homes);
+    let services = by_name(snapshot).into_iter().map(|(name, instances)| {
+        ServiceSummary::from_instances(name, &instances, routes, &expected)
+    });
+    encode(&Services {
+        version: snapshot.changes,
+        services: services.collect(),
+    })
+}
+
+/// A catalog record that is converted to an `Instance` during serialisation, so that a large
+/// response needs no copy of the catalog.
+struct LazyInstance<'a>(&'a Snapshot, &'a Service);
+
+impl Serialize for LazyInstance<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        Instance::from_record(self.0, self.1).serialize(serializer)
+    }
+}
+
+/// Encodes a list of instances. `name` is set if they are the instances of one service.
+pub(super) fn encode_instances<'a>(
+    snapshot: &Snapshot,
+    name: Option<&str>,
+    instances: impl Iterator<Item = &'a Arc<Service>>,
+) -> String {
+    encode(&Instances {
+        version: snapshot.changes,
+        name: name.map(str::to_owned),
+        instances: instances
+            .map(|service| LazyInstance(snapshot, service))
+            .collect(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use catalog::{
+        Author, CatalogState, DecisionContext, DepartedHost, Departure, ExpiryPolicy, HomeReason,
+        Port, PortAccess, Status, json,
+    };
+
+    use super::*;
+
+    const CONDITIONS: &str = include_str!("../../tests/vectors/conditions.txt");
+
+    fn cases() -> impl Iterator<Item = [&'static str; 4]> {
+        let lines = CONDITIONS.lines().filter(|line| !line.starts_with('#'));
+        lines.map(|line| Vec::from_iter(line.split_whitespace()).try_into().unwrap())
+    }
+
+    /// A cluster with all cases, in which the host `b` is dead.
+    fn cluster() -> Snapshot {
+        let now = cluster_state::writer::now();
+        let mut state = CatalogState::new("a", "lab");
+        state.member_up("a", ExpiryPolicy::Membership, now);
+        let mut lost = Vec::new();
+        for (number, [name, kind, instances, _]) in cases().enumerate() {
+            for status in instances.split(',') {
+                let host = if status == "Down" { "b" } else { "a" };
+                let image = if kind == "unlabelled" { name } else { "x:1" };
+                let text = format!(
+                    r#"{{"ID":"{number}{status}","Name":"{name}","Image":"{image}","Hostname":"{host}","Updated":"{}",
+                    "Ports":[{{"Type":"tcp","Port":80,"IP":"10.0.0.1"}}]}}"#,
+                    now.wall
+                );
+                let mut record = json::decode_service(text.as_bytes()).unwrap();
+                let port: &mut Port = &mut record.ports.as_mut().unwrap()[0];
+                if kind == "labelled" {
+                    port.service_port = 8000;
+                } else if name.starts_with("shop/") {
+                    port.access = PortAccess::Tunnel;
+                    record.traits.set_project("db,web,worker");
+                }
+                if ["restored", "stranded"].contains(&kind) {
+                    record.traits.set_data();
+                }
+                if kind == "worker" {
+                    record.traits.set_refusing(&[80]);
+                }
+                record.status = match status {
+                    "Gone" => Status::Tombstone,
+                    "Unhealthy" => Status::Unhealthy,
+                    "Unknown" => Status::Unknown,
+                    "Draining" => Status::Draining,
+                    _ => Status::Alive,
+                };
+                match host {
+                    "a" => drop(state.apply(record, Author::Own, now).unwrap()),
+                    _ => lost.push(record.into()),
+                }
+            }
+        }
+        lost.sort_by_key(|record: &Arc<Service>| record.id.clone());
+        let dead = DepartedHost {
+            name: "b".to_owned(),
+            address: ([10, 0, 0, 2], 7946).into(),
+            kind: None,
+            departure: Departure::Dead,
+            since: now.wall,
+            last_heard: None,
+            instances: lost,
+        };
+        state.merge_departed(dead, now);
+        state.snapshot().clone()
+    }
+
+    fn homes() -> Homes {
+        let occasion = DecisionContext {
+            by: "a",
+            reason: HomeReason::Restore,
+            now: cluster_state::writer::now().wall,
+            members: 1,
+        };
+        let mut homes = Homes::default();
+        for (service, host) in [("shop/restored", "a"), ("shop/stranded", "b")] {
+            homes.decide(service, Some(host), occasion).unwrap();
+        }
+        homes
+    }
+
+    fn services() -> Vec<ServiceSummary> {
+        let document = encode_summaries(&cluster(), &Routes::default(), &homes());
+        let Services { services, .. } = serde_json::from_str(&document).unwrap();
+        services
+    }
+
+    #[test]
+    fn summary_names_second_copies_and_an_empty_home() {
+        let mut services = services();
+        services.retain(|service| !service.second_copies.is_empty());
+        let seen = services.iter().map(|service| {
+            let (name, copies, home) = (&service.name, &service.second_copies, &service.empty_home);
+            format!("{name} {copies:?} {home:?}")
+        });
+        assert_eq!(
+            Vec::from_iter(seen),
+            [
+                r#"shop/restored {"b"} None"#,
+                r#"shop/stranded {"a"} Some("b")"#
+            ]
+        );
+    }
+
+    #[test]
+    fn conditions_are_those_of_the_table() {
+        let services = services();
+        for [name, _, _, condition] in cases() {
+            let service = services.iter().find(|service| service.name == name);
+            let seen = encode(&service.expect(name).condition);
+            assert_eq!(seen.trim_matches('"'), condition, "{name}");
+        }
+    }
+
+    #[test]
+    fn each_fault_of_the_table_has_its_causes() {
+        let mut lines = String::new();
+        for service in services() {
+            let is_faulty = matches!(service.condition(), Condition::Down | Condition::Degraded);
+            assert!(!is_faulty || !service.causes.is_empty(), "{service:?}");
+            for cause in service.causes.iter().filter(|_| is_faulty) {
+                lines += &format!("{} {}: {}\n", service.name, cause.code, cause.text);
+            }
+        }
+        expect_test::expect![[r#"
+            drained drained: 1 drained
+            halved dead-host: host b is dead
+            limping unhealthy: 1 unhealthy
+            lost dead-host: host b is dead
+            nginx unhealthy: 1 unhealthy
+            queue dead-host: host b is dead
+            shop/db stopped: it was stopped or removed, and still has callers
+            shop/stranded dead-host: host b is dead
+            shop/stranded second-copy: a second copy on a gets no callers
+            sick unhealthy: 1 unhealthy
+            unchecked unchecked: 1 not checked yet
+        "#]]
+        .assert_eq(&lines);
+    }
+
+    #[test]
+    fn stopped_service_is_down_while_its_calls_fail() {
+        for (name, failing, down) in [
+            ("stopped", true, true),
+            ("forgotten", true, true),
+            ("stopped", false, false),
+            ("sick", false, true),
+            ("plain", true, false),
+        ] {
+            let mut services = [ServiceTraffic {
+                name: name.to_owned(),
+                failing,
+                ..ServiceTraffic::default()
+            }];
+            mark_down(&cluster(), &homes(), &mut services);
+            assert_eq!(services[0].down, down, "{name}");
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! The operations that change an agent or its cluster. Key operations need a [`Proof`], whose file
+//! holds the details of the request.
+
+use std::{fmt, time::Duration};
+
+use api::schema::{
+    ChangeReport, Commanded, Expelled, ForgottenHost, Guest, HomeChange, HostCommanded, Invitation,
+    Joined, encode,
+};
+use catalog::HomeReason;
+use keys::store::command_proof::Proof;
+use net::percent_encoded;
+use problem::Error;
+use sys::text::values::format_duration;
+
+use super::{
+    agent::{AgentClient, JsonResponse, with_query},
+    queries::HOMES_EXTRA_TIME,
+};
+
+/// Extra time for the agent to save the drain of its host, and to inspect its processes.
+const HOST_DRAIN_EXTRA_TIME: Duration = Duration::from_secs(10);
+/// Extra time for the agent to tell all others to forget a host.
+const FORGET_EXTRA_TIME: Duration = Duration::from_secs(30);
+/// Time for a change of the keys to reach all hosts.
+const KEYS_EXTRA_TIME: Duration = Duration::from_secs(60);
+
+/// Whether instances are taken out of traffic or returned to it. Displays as the command's name.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum DrainAction {
+    Drain,
+    Undrain,
+}
+
+impl fmt::Display for DrainAction {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Drain => "drain",
+            Self::Undrain => "undrain",
+        })
+    }
+}
+
+/// The timeouts of a drain or undrain. By default the drain does not expire, and the agent responds
+/// at once.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct DrainTimes {
+    /// Time after which the drain ends.
+    pub(crate) timeout: Option<Duration>,
+    /// Longest wait for the confirmations of all hosts.
+    pub(crate) wait: Option<Duration>,
+    /// Longest wait for open connections to close, after the confirmations.
+    pub(crate) idle: Option<Duration>,
+}
+
+impl AgentClient {
+    /// Drains or undrains an instance of the agent's host.
+    pub(crate) async fn set_drain(
+        &self,
+        id: &str,
+        action: DrainAction,
+        times: DrainTimes,
+    ) -> Result<JsonResponse<Commanded>, Error> {
+        let path = format!("/api/v2/instances/{}/{action}", percent_encoded(id));
+        let [timeout, wait, idle] =
+            [times.timeout, times.wait, times.idle].map(|time| time.map(format_duration));
+        let query = [
+            ("timeout", timeout.as_deref()),
+            ("wait", wait.as_deref()),
+            ("idle", idle.as_deref()),
+        ];
+        let patience = times.wait.unwrap_or_default() + times.idle.unwrap_or_default();
+        self.command(&with_query(&path, &query), patience).await
+    }
+
+    /// Drains or undrains the agent's whole host.
+    pub(crate) async fn set_host_drain(
+        &self,
+        action: DrainAction,
+        timeout: Option<Duration>,
+        wait: Duration,
+        is_forced: bool,
+    ) -> Result<JsonResponse<HostCommanded>, Error> {
+        let patience = wait + HOST_DRAIN_EXTRA_TIME;
+        let (timeout, wait) = (timeout.map(format_duration), format_duration(wait));
+        let query = [
+            ("timeout", timeout.as_deref()),
+            ("wait", Some(&*wait)),
+            ("force", is_forced.then_some("true")),
+        ];
+        let path = with_query(&format!("/api/v2/host/{action}"), &query);
+        self.command(&path, patience).await
+    }
+
+    pub(crate) async fn forget_host(
+        &self,
+        host: &str,
+    ) -> Result<JsonResponse<ForgottenHost>, Error> {
+        let path = format!("/api/v2/hosts/{}/forget", percent_encoded(host));
+        self.command(&path, FORGET_EXTRA_TIME).await
+    }
+
+    /// Makes a host the home of a service.
+    pub(crate) async fn set_home(
+        &self,
+        service: &str,
+        host: &str,
+        reason: HomeReason,
+        is_forced: bool,
+    ) -> Result<JsonResponse<HomeChange>, Error> {
+        let path = format!("/api/v2/homes/{}", percent_encoded(service));
+        let reason = encode(&reason);
+        let query = [
+            ("host", Some(host)),
+            ("reason", Some(reason.trim_matches('"'))),
+            ("force", is_forced.then_some("true")),
+        ];
+        self.command(&with_query(&path, &query), HOMES_EXTRA_TIME)
+            .await
+    }
+
+    pub(crate) async fn forget_home(
+        &self,
+        service: &str,
+    ) -> Result<JsonResponse<HomeChange>, Error> {
+        let path = format!("/api/v2/homes/{}/forget", percent_encoded(service));
+        self.command(&path, HOMES_EXTRA_TIME).await
+    }
+
+    pub(crate) async fn join(&self, proof: Option<Proof>) -> Result<Joined, Error> {
+        let path = with_proof("/api/v2/host/join", proof.as_ref());
+        self.command(&path, KEYS_EXTRA_TIME).await?.read()
+    }
+
+    pub(crate) async fn invite_hosts(&self, proof: Option<Proof>) -> Result<Invitation, Error> {
+        let path = with_proof("/api/v2/invitations", proof.as_ref());
+        self.command(&path, KEYS_EXTRA_TIME).await?.read()
+    }
+
+    pub(crate) async fn invite_guest(&self, proof: Option<Proof>) -> Result<Guest, Error> {
+        let path = with_proof("/api/v2/guests", proof.as_ref());
+        self.command(&path, KEYS_EXTRA_TIME).await?.read()
+    }
+
+    pub(crate) async fn expel(
+        &self,
+        host: &str,
+        proof: Option<Proof>,
+    ) -> Result<JsonResponse<Expelled>, Error> {
+        let path = format!("/api/v2/hosts/{}/expel", percent_encoded(host));
+        let path = with_proof(&path, proof.as_ref());
+        self.command(&path, KEYS_EXTRA_TIME).await
+    }
+
+    /// Changes the gossip keys. `change` is the name of a `join-token` flag; `without` lists hosts
+    /// not to wait for.
+    pub(crate) async fn change_keys(
+        &self,
+        change: &str,
+        without: &[String],
+        proof: Option<Proof>,
+    ) -> Result<ChangeReport, Error> {
+        let mut path = with_proof(&format!("/api/v2/gossip-keys/{change}"), proof.as_ref());
+        for host in without {
+            path += &format!("&without={}", percent_encoded(host));
+        }
+        self.command(&path, KEYS_EXTRA_TIME).await?.read()
+    }
+}
+
+/// Appends the proof parameter to `path`. The proof must live until the agent has responded:
+/// dropping it removes its file.
+fn with_proof(path: &str, proof: Option<&Proof>) -> String {
+    format!("{path}?proof={}", proof.map_or("", |proof| &proof.text))
+}

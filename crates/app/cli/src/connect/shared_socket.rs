@@ -1,0 +1,150 @@
+//! Lets a cluster member reach a port of a project: this process hands a listening socket to the
+//! host's proxy, as a stand-in does. The proxy thus enforces access, and accepts only root and the
+//! agent's user.
+
+use std::{
+    io::{self, ErrorKind},
+    net::{SocketAddr, TcpListener, UdpSocket},
+    os::fd::{AsFd as _, OwnedFd},
+    path::PathBuf,
+    time::Duration,
+};
+
+use api::schema::StandInDirectory;
+use catalog::Protocol;
+use compose::engine;
+use guest::GuestPublisher;
+use net::linux::stand_in::{Message, NOT_REQUESTED, StandInChannel, VERSION};
+use problem::{Error, Exit, Problem, shell_quote};
+use routes::PortKey;
+use tokio::time::{Instant, sleep, timeout};
+
+/// Timeout for the proxy to accept the socket. The proxy may start only with the first service of a
+/// project.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay between attempts to reach a proxy. Clients wait in the listen backlog meanwhile.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+struct SharedSocket {
+    /// Directory of the proxy's socket.
+    directory: PathBuf,
+    service: String,
+    port: PortKey,
+    socket: OwnedFd,
+}
+
+/// Returns an address at which the proxy serves a port of a project, for as long as this process runs.
+pub(super) async fn share_socket(
+    directory: &StandInDirectory,
+    service: &str,
+    port: PortKey,
+) -> Result<SocketAddr, Error> {
+    let failure = |error| failure(service, port.1, &error);
+    let directory = match directory.container == sys::process::container::own_id() {
+        true => directory.path.clone(),
+        false => match engine::host_path(&engine::docker(), directory).await {
+            Ok(path) => path,
+            Err(failure) if rustix::process::geteuid().is_root() => return Err(failure),
+            // This user has no access to the Docker daemon.
+            Err(_) => return Err(failure(ErrorKind::PermissionDenied.into())),
+        },
+    };
+    let (socket, address) = open(port.0).map_err(failure)?;
+    let loan = SharedSocket {
+        directory: directory.into(),
+        service: service.to_owned(),
+        port,
+        socket,
+    };
+    let deadline = Instant::now() + HANDOVER_TIMEOUT;
+    let channel = loop {
+        match loan.offer().await {
+            Ok(channel) => break channel,
+            Err(error)
+                if error.kind() == ErrorKind::PermissionDenied || deadline <= Instant::now() =>
+            {
+                return Err(failure(error));
+            }
+            Err(_) => sleep(RETRY_DELAY).await,
+        }
+    };
+    sys::task::spawn(loan.keep_offering(channel));
+    Ok(address)
+}
+
+fn open(protocol: Protocol) -> io::Result<(OwnedFd, SocketAddr)> {
+    let any = SocketAddr::new(GuestPublisher::BIND, 0);
+    Ok(match protocol {
+        Protocol::Tcp => {
+            let socket = TcpListener::bind(any)?;
+            let address = socket.local_addr()?;
+            (socket.into(), address)
+        }
+        Protocol::Udp => {
+            let socket = UdpSocket::bind(any)?;
+            let address = socket.local_addr()?;
+            (socket.into(), address)
+        }
+    })
+}
+
+fn failure(service: &str, port: u16, error: &io::Error) -> Error {
+    let problem = Problem::failed("connect", format!("{service}:{port} is not served"));
+    if error.kind() != ErrorKind::PermissionDenied {
+        let problem = problem.because(format!("this host's proxy rejected the port: {error}"));
+        return Error::new(Exit::No, problem.run("sidecar doctor"));
+    }
+    let service = shell_quote(service);
+    let problem = problem
+        .because("only root and the agent's user may expose a project's port on a cluster member")
+        .fix(format!(
+            "use sudo, or set SIDECAR_JOIN to the join line from `sudo sidecar invite --guest --only {service}`"
+        ));
+    Error::new(Exit::Refused, problem)
+}
+
+impl SharedSocket {
+    /// Hands the socket to the current proxy process.
+    async fn offer(&self) -> io::Result<StandInChannel> {
+        let channel = StandInChannel::connect(&self.directory)?;
+        let hello = Message::Hello {
+            version: VERSION,
+            service: self.service.clone(),
+            ports: vec![self.port],
+            can_close: false,
+            partners: Vec::new(),
+        };
+        channel.send(&hello, None).await?;
+        // The proxy first requests the ports that the hello lists.
+        match timeout(HANDOVER_TIMEOUT, channel.receive()).await?? {
+            (Message::Open(port), _) if port == self.port => {}
+            (Message::Refused(reason), _) => {
+                return Err(io::Error::new(ErrorKind::PermissionDenied, reason));
+            }
+            _ => return Err(ErrorKind::InvalidData.into()),
+        }
+        let socket = Some(self.socket.as_fd());
+        channel.send(&Message::Socket, socket).await?;
+        Ok(channel)
+    }
+
+    /// Hands the socket to each later proxy process, forever.
+    async fn keep_offering(self, mut channel: StandInChannel) {
+        loop {
+            while let Ok((message, _)) = channel.receive().await {
+                if matches!(message, Message::Open(_)) {
+                    let refusal = Message::Refused(NOT_REQUESTED.to_owned());
+                    // Ignore errors: the next read reports them.
+                    let _ = channel.send(&refusal, None).await;
+                }
+            }
+            drop(channel);
+            channel = loop {
+                match self.offer().await {
+                    Ok(channel) => break channel,
+                    Err(_) => sleep(RETRY_DELAY).await,
+                }
+            };
+        }
+    }
+}

@@ -1,0 +1,332 @@
+//! Tags: properties of an instance that every agent version relays.
+//!
+//! Older agents and Go Sidecars drop unknown keys from the records that they relay, and digests
+//! would not show the loss. So gossip carries these properties as the last entry of `Ports`, with a
+//! type that every version keeps and none routes: `traits project=db,web data`. Tags that this
+//! version does not know are preserved.
+//!
+//! Go Sidecar crashes if the ports of one instance are a prefix of those of another. The entry
+//! could cause that in a record with `PrivatePorts`. No other host routes such ports, so that
+//! record has the key `Tags`, as all have in the API.
+
+use std::net::IpAddr;
+
+use crate::{ClaimState, Port, PortAccess, Sticky};
+
+/// Prefix of the port type in the entry that carries the tags.
+const TYPE_PREFIX: &str = "traits ";
+const PROJECT: &str = "project";
+const DATA: &str = "data";
+const COPY: &str = "copy";
+const STICKY: &str = "sticky";
+const BACKUP: &str = "backup";
+const CLOSE: &str = "close";
+const FORMER: &str = "former";
+const ANYWHERE: &str = "anywhere";
+const OBSERVED: &str = "observed";
+const REFUSES: &str = "refuses";
+const HELD: &str = "held";
+/// Agents of 0.5.0 also route by this tag, but set it only until the check has passed once.
+const FALLBACK: &str = "unproven";
+
+/// Space-separated tags of an instance, such as `data` or `project=db,web`. Most instances have
+/// none.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Tags(pub(crate) Box<str>);
+
+impl Tags {
+    /// Whether the instance is part of a project: its service is named `PROJECT/SERVICE`, and stand-ins lead to it.
+    pub fn is_in_project(&self) -> bool {
+        self.value(PROJECT).is_some()
+    }
+
+    /// The services in the project's Compose file, which let a host distinguish projects with the
+    /// same name.
+    pub fn project_services(&self) -> impl Iterator<Item = &str> {
+        let names = self.value(PROJECT).unwrap_or_default().split(',');
+        names.filter(|name| !name.is_empty())
+    }
+
+    /// Makes the instance part of a project. `services` has commas between the names.
+    pub fn set_project(&mut self, services: &str) {
+        self.add(PROJECT, services);
+    }
+
+    /// Removes the names of [`Self::project_services`].
+    pub fn hide_project_services(&mut self) {
+        self.retain_project_services(|_| false);
+    }
+
+    /// Keeps only the [`Self::project_services`] for which `is_kept` returns `true`.
+    pub fn retain_project_services(&mut self, is_kept: impl Fn(&str) -> bool) {
+        let names = Vec::from_iter(self.project_services().filter(|name| is_kept(name))).join(",");
+        let kept = format!("{PROJECT}={names}");
+        let words = self.0.split(' ').map(|word| match word.split_once('=') {
+            Some((PROJECT, _)) if names.is_empty() => PROJECT,
+            Some((PROJECT, _)) => &kept,
+            _ => word,
+        });
+        self.0 = Vec::from_iter(words).join(" ").into();
+    }
+
+    /// Whether the instance stores data that an instance on another host would not have.
+    pub fn has_data(&self) -> bool {
+        self.value(DATA).is_some()
+    }
+
+    /// See [`Self::has_data`].
+    pub fn set_data(&mut self) {
+        self.add(DATA, "");
+    }
+
+    /// Whether the instance has data, but its owner still wants it to serve alongside instances on
+    /// other hosts.
+    pub fn is_accepted_copy(&self) -> bool {
+        self.value(DATA) == Some(COPY)
+    }
+
+    /// See [`Self::is_accepted_copy`].
+    pub fn set_accepted_copy(&mut self) {
+        self.add(DATA, COPY);
+    }
+
+    /// Whether the instance gets traffic only on the [home](crate::Homes) of its service.
+    pub fn needs_home(&self) -> bool {
+        self.has_data() && !self.is_accepted_copy()
+    }
+
+    /// The service's sticky session mode, if any.
+    pub fn sticky(&self) -> Option<Sticky> {
+        Sticky::parse(self.value(STICKY)?)
+    }
+
+    /// See [`Self::sticky`].
+    pub fn set_sticky(&mut self, sticky: &Sticky) {
+        self.add(STICKY, &sticky.to_string());
+    }
+
+    /// Whether the instance gets traffic only while no other instance is healthy.
+    pub fn is_backup(&self) -> bool {
+        self.value(BACKUP).is_some()
+    }
+
+    /// See [`Self::is_backup`].
+    pub fn set_backup(&mut self) {
+        self.add(BACKUP, "");
+    }
+
+    /// Whether open connections to the instances of its service are closed when these fail.
+    pub fn closes_connections(&self) -> bool {
+        self.value(CLOSE).is_some()
+    }
+
+    /// See [`Self::closes_connections`].
+    pub fn set_closes_connections(&mut self) {
+        self.add(CLOSE, "");
+    }
+
+    /// Addresses that the instance's DNS names no longer resolve to. With [`Self::closes_connections`],
+    /// connections to them are closed.
+    pub fn former_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let addresses = self.value(FORMER).unwrap_or_default().split(',');
+        addresses.filter_map(|address| address.parse().ok())
+    }
+
+    /// Replaces the [`Self::former_addresses`].
+    pub fn set_former_addresses(&mut self, addresses: &[IpAddr]) {
+        self.remove(FORMER);
+        if !addresses.is_empty() {
+            let addresses = Vec::from_iter(addresses.iter().map(IpAddr::to_string));
+            self.add(FORMER, &addresses.join(","));
+        }
+    }
+
+    /// Whether the instance is published on a loopback address and has `Locality=any`. For other
+    /// instances, `any` is the default.
+    pub fn is_used_anywhere(&self) -> bool {
+        self.value(ANYWHERE).is_some()
+    }
+
+    /// See [`Self::is_used_anywhere`].
+    pub fn set_used_anywhere(&mut self) {
+        self.add(ANYWHERE, "");
+    }
+
+    /// How many ports at the end of the port list are named ports that were observed but not
+    /// declared by the container.
+    pub fn observed_ports(&self) -> usize {
+        self.value(OBSERVED)
+            .and_then(|count| count.parse().ok())
+            .unwrap_or(0)
+    }
+
+    /// See [`Self::observed_ports`].
+    pub fn set_observed_ports(&mut self, count: usize) {
+        if count > 0 {
+            self.add(OBSERVED, &count.to_string());
+        }
+    }
+
+    /// Whether this named TCP port refuses connections: it is declared, but no process listens
+    /// there yet.
+    pub fn is_refusing_port(&self, port: u16) -> bool {
+        let mut ports = self.value(REFUSES).unwrap_or_default().split(',');
+        ports.any(|other| other.parse() == Ok(port))
+    }
+
+    /// See [`Self::is_refusing_port`].
+    pub fn set_refusing(&mut self, ports: &[u16]) {
+        if !ports.is_empty() {
+            self.add(
+                REFUSES,
+                &Vec::from_iter(ports.iter().map(u16::to_string)).join(","),
+            );
+        }
+    }
+
+    /// Whether the instance gets calls by name while no instance of its service is healthy. Its
+    /// only check is a Docker `healthcheck`, which would not block any traffic under plain Compose.
+    pub fn is_fallback(&self) -> bool {
+        self.value(FALLBACK).is_some()
+    }
+
+    /// See [`Self::is_fallback`].
+    pub fn set_fallback(&mut self) {
+        self.add(FALLBACK, "");
+    }
+
+    /// Removes [`Self::is_fallback`], so that only its status counts.
+    pub fn clear_fallback(&mut self) {
+        self.remove(FALLBACK);
+    }
+
+    /// Whether the instance is draining only because a deploy holds it back. The next agent on its
+    /// host must not restore that as a drain.
+    pub fn is_held(&self) -> bool {
+        self.value(HELD).is_some()
+    }
+
+    /// See [`Self::is_held`].
+    pub fn set_held(&mut self) {
+        self.add(HELD, "");
+    }
+
+    /// Whether other hosts must see a failed check during a drain, because it ends connections or sessions.
+    pub fn fails_despite_drain(&self) -> bool {
+        self.closes_connections() || self.sticky() == Some(Sticky::OwnCookie)
+    }
+
+    fn value(&self, name: &str) -> Option<&str> {
+        // Fast path: the router calls this for every instance.
+        if self.0.is_empty() {
+            return None;
+        }
+        let words = self.0.split(' ');
+        let mut pairs = words.map(|word| word.split_once('=').unwrap_or((word, "")));
+        Some(pairs.find(|(key, _)| *key == name)?.1)
+    }
+
+    fn add(&mut self, name: &str, value: &str) {
+        let word = match value {
+            "" => name.to_owned(),
+            value => format!("{name}={}", value.replace(' ', "")),
+        };
+        self.0 = format!("{} {word}", self.0).trim_start().into();
+    }
+
+    fn remove(&mut self, name: &str) {
+        let words = self.0.split(' ');
+        let kept = words.filter(|word| word.split('=').next() != Some(name));
+        self.0 = Vec::from_iter(kept).join(" ").into();
+    }
+
+    /// Returns the entry that carries the tags in the gossiped `Ports` list; `None` if there are no
+    /// tags.
+    pub(crate) fn to_gossip_entry(&self) -> Option<Port> {
+        (!self.0.is_empty()).then(|| Port {
+            kind: format!("{TYPE_PREFIX}{}", self.0),
+            port: 0,
+            service_port: 0,
+            ip: String::new(),
+            access: PortAccess::Public,
+            claim_state: ClaimState::Holding,
+        })
+    }
+
+    /// Removes and parses the tags entry of a gossiped `Ports` list: the inverse of
+    /// [`Self::to_gossip_entry`].
+    pub(crate) fn take_from(ports: &mut Vec<Port>) -> Option<Self> {
+        let traits = Self(ports.last()?.kind.strip_prefix(TYPE_PREFIX)?.into());
+        // Any other entry stays, so that the record is passed on unchanged.
+        let entry = traits.to_gossip_entry()?;
+        ports.pop_if(|last| *last == entry)?;
+        Some(traits)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{
+        Service, Status, content_hash,
+        json::{decode_service, encode_service},
+        service::tests::service,
+    };
+
+    fn database() -> Service {
+        let mut record = service("a", "1", 1, Status::Alive);
+        record.traits.set_project("db, web");
+        record.traits.set_data();
+        record
+    }
+
+    #[test]
+    fn older_agent_relays_them_and_has_the_same_hash() {
+        let record = database();
+        let mut older = service("a", "1", 1, Status::Alive);
+        let entry = record.traits.to_gossip_entry().unwrap();
+        assert_eq!(entry.kind, "traits project=db,web data");
+        older.ports.as_mut().unwrap().push(entry);
+        assert_eq!(content_hash(&older), content_hash(&record));
+        assert_eq!(encode_service(&older), encode_service(&record));
+        let relayed = decode_service(encode_service(&older).as_bytes());
+        assert_eq!(relayed.unwrap(), record);
+    }
+
+    #[test]
+    fn clients_of_the_api_see_no_further_port() {
+        let document = serde_json::to_value(database()).unwrap();
+        assert_eq!(document["Ports"].as_array().unwrap().len(), 1);
+        let read = decode_service(document.to_string().as_bytes());
+        assert_eq!(read.unwrap(), database());
+    }
+
+    #[test]
+    fn host_without_a_key_gives_go_sidecar_no_port() {
+        let mut record = database();
+        record.ports.as_mut().unwrap()[0].access = crate::PortAccess::Local;
+        let text = encode_service(&record);
+        assert!(text.contains(r#""Ports":[]"#), "{text}");
+        assert_eq!(decode_service(text.as_bytes()).unwrap(), record);
+    }
+
+    #[test]
+    fn former_addresses_are_replaced_without_a_trace() {
+        let mut record = database();
+        let addresses = ["10.0.0.1", "fd00::2"].map(|address| address.parse().unwrap());
+        record.traits.set_former_addresses(&addresses[..1]);
+        record.traits.set_former_addresses(&addresses);
+        let relayed = decode_service(encode_service(&record).as_bytes()).unwrap();
+        assert!(relayed.traits.former_addresses().eq(addresses));
+        record.traits.set_former_addresses(&[]);
+        assert_eq!(record, database());
+    }
+
+    #[test]
+    fn words_of_later_versions_are_kept() {
+        let text = encode_service(&database()).replace(" data", " colour=red data");
+        let record = decode_service(text.as_bytes()).unwrap();
+        assert!(record.traits.has_data());
+        assert!(record.traits.project_services().eq(["db", "web"]));
+        assert_eq!(encode_service(&record), text);
+    }
+}

@@ -1,0 +1,256 @@
+//! Explains why the Docker daemon is unreachable, with a remedy that suits this process's user,
+//! socket and container.
+
+use std::{
+    env, fs,
+    io::ErrorKind,
+    os::unix::fs::{FileTypeExt as _, MetadataExt},
+    path::Path,
+};
+
+use problem::{Problem, shell_quote};
+
+use crate::{endpoint::EngineEndpoint, error::EngineError, stale_mount::own_container_id};
+
+/// The socket paths of the standard `docker` service.
+const DEFAULT_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
+const CHECK_DAEMON_REMEDY: &str = "check that Docker is running and DOCKER_URL is correct";
+/// Permission of a file's group to read and write.
+const GROUP_ACCESS: u32 = 0o060;
+
+impl EngineError {
+    /// Converts the error to a problem with a remedy, for the daemon at `endpoint`.
+    pub fn problem(&self, endpoint: &EngineEndpoint) -> Problem {
+        let summary = format!("Docker is unreachable at {endpoint}");
+        let problem = Problem::failed("docker", summary).because(self);
+        let remedy = match (self, endpoint) {
+            (Self::Connect(error), EngineEndpoint::Unix(socket)) => {
+                return match error.kind() {
+                    ErrorKind::PermissionDenied => with_permission_remedy(problem, socket),
+                    _ => with_missing_socket_remedy(
+                        problem,
+                        socket,
+                        SocketPathState::classify(socket),
+                        own_container_id().is_some(),
+                    ),
+                };
+            }
+            (Self::OldMount, _) => {
+                let remedy = "to prevent this, mount the socket's directory instead (-v /run:/host/run:ro,rslave -e \
+                              DOCKER_URL=unix:///host/run/docker.sock); once Docker is running, restart the agent's container";
+                let command = own_container_id().map(|id| format!("docker restart {id}"));
+                return problem.fix(remedy).run(command.unwrap_or_default());
+            }
+            (Self::Connect(_), _) => return problem.fix(no_listener_remedy(endpoint)),
+            (Self::CommandLine(_), _) => CHECK_DAEMON_REMEDY,
+            (Self::Resolve(_), _) => "check the host in DOCKER_URL",
+            (Self::Tls(_), _) => {
+                "check that ca.pem, cert.pem and key.pem in DOCKER_CERT_PATH belong to this Docker \
+                 daemon, and that its certificate names the host in DOCKER_URL"
+            }
+            (Self::Timeout(_) | Self::Closed, _) => {
+                "the Docker daemon is hanging or restarting; check its log"
+            }
+            (Self::Status { message, .. }, _) if message.contains("HTTPS server") => {
+                "the Docker daemon requires TLS: set DOCKER_TLS_VERIFY and DOCKER_CERT_PATH"
+            }
+            (Self::Status { .. } | Self::NotFound { .. } | Self::Import(_), _) => {
+                "check the log of the Docker daemon, or of the socket proxy"
+            }
+            (Self::Connection(_) | Self::Decode(_) | Self::TooLong(_), _) => {
+                "check that DOCKER_URL points to a Docker daemon, and set DOCKER_TLS_VERIFY if it requires TLS"
+            }
+        };
+        problem.fix(remedy)
+    }
+}
+
+impl EngineEndpoint {
+    /// Whether this is the standard Docker socket. Any other endpoint may belong to a socket proxy.
+    pub fn is_default(&self) -> bool {
+        matches!(self, Self::Unix(socket) if DEFAULT_SOCKETS.map(Path::new).contains(&&**socket))
+    }
+}
+
+/// What is at the path of a socket that accepts no connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SocketPathState {
+    /// A socket without a listener.
+    Closed,
+    /// Another file, such as a mount of `/dev/null`, or the directory that Docker creates for a missing source of a mount.
+    OtherFile,
+    Missing,
+    MissingDirectory,
+}
+
+impl SocketPathState {
+    fn classify(socket: &Path) -> Self {
+        match fs::metadata(socket) {
+            Ok(file) if file.file_type().is_socket() => Self::Closed,
+            Ok(_) => Self::OtherFile,
+            Err(_) if socket.parent().is_some_and(Path::exists) => Self::Missing,
+            Err(_) => Self::MissingDirectory,
+        }
+    }
+}
+
+/// Adds the remedy for a socket on which no daemon listens. It never suggests the default socket in
+/// place of a configured one: that would bypass a socket proxy, and give the agent full control of
+/// the host.
+fn with_missing_socket_remedy(
+    problem: Problem,
+    socket: &Path,
+    found: SocketPathState,
+    is_in_container: bool,
+) -> Problem {
+    let (endpoint, path) = (EngineEndpoint::Unix(socket.to_owned()), socket.display());
+    let [default, _] = DEFAULT_SOCKETS;
+    match (found, endpoint.is_default()) {
+        (SocketPathState::OtherFile, _) => problem
+            .because(format!("{path} is not a socket"))
+            .fix("set DOCKER_URL to the socket of the Docker daemon or of its socket proxy"),
+        (SocketPathState::Missing | SocketPathState::MissingDirectory, true) if is_in_container => {
+            problem.fix(format!(
+                "{CHECK_DAEMON_REMEDY}, and start the agent's container with -v {default}:{path}"
+            ))
+        }
+        (_, true) => {
+            let remedy = "start Docker (on a host without Docker, set SIDECAR_DISCOVERY=static for a \
+                          static file, or SIDECAR_DISCOVERY= for no services)";
+            problem.fix(remedy).run("sudo systemctl start docker")
+        }
+        (SocketPathState::MissingDirectory, false) if is_in_container => problem.fix(format!(
+            "{CHECK_DAEMON_REMEDY}, and mount the directory of {path} into the agent's container"
+        )),
+        (_, false) => problem.fix(no_listener_remedy(&endpoint)),
+    }
+}
+
+/// Returns the remedy for a non-default endpoint on which nothing listens.
+fn no_listener_remedy(endpoint: &EngineEndpoint) -> String {
+    format!("{CHECK_DAEMON_REMEDY}; if {endpoint} belongs to a socket proxy, start that proxy")
+}
+
+/// Adds the remedy for a socket that the user of this process may not use.
+fn with_permission_remedy(problem: Problem, socket: &Path) -> Problem {
+    let uid = rustix::process::geteuid().as_raw();
+    let metadata = fs::metadata(socket).ok();
+    let metadata = metadata.filter(|socket| socket.mode() & GROUP_ACCESS == GROUP_ACCESS);
+    let Some(gid) = metadata.map(|socket| socket.gid()) else {
+        return problem.fix("no group may use the socket: run the agent as its owner, or as root");
+    };
+    if own_container_id().is_some() {
+        return problem.fix(format!(
+            "start the agent's container with --group-add {gid}"
+        ));
+    }
+    // Never suggest joining root's group, which would grant much more than socket access.
+    let group = account_name("/etc/group", gid).filter(|_| gid != 0);
+    let (Some(user), Some(group)) = (account_name("/etc/passwd", uid), group) else {
+        return problem.fix(format!(
+            "run the agent as root, or in the socket's group {gid}"
+        ));
+    };
+    let remedy = format!("add the agent's user {user} to the socket's group {group}");
+    let command = format!("sudo usermod -aG {group} {user}");
+    match own_systemd_unit() {
+        Some(unit) => problem
+            .fix(remedy)
+            .run(format!("{command} && sudo systemctl restart {unit}")),
+        None => problem
+            .fix(format!("{remedy}, then start the agent from a new login"))
+            .run(command),
+    }
+}
+
+/// Looks up a UID in `/etc/passwd` or a GID in `/etc/group`, and returns the shell-quoted name.
+fn account_name(file: &str, number: u32) -> Option<String> {
+    fs::read_to_string(file).ok()?.lines().find_map(|line| {
+        let mut fields = line.split(':');
+        let name = fields.next()?;
+        (fields.nth(1)?.parse() == Ok(number)).then(|| shell_quote(name))
+    })
+}
+
+/// Returns the shell-quoted name of the systemd service whose main process this is.
+fn own_systemd_unit() -> Option<String> {
+    let is_main = env::var("SYSTEMD_EXEC_PID").ok()?.parse() == Ok(std::process::id());
+    let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
+    let group = groups
+        .lines()
+        .find(|line| is_main && line.contains("/system.slice/"))?;
+    group
+        .rsplit('/')
+        .find(|unit| unit.ends_with(".service"))
+        .map(shell_quote)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixListener;
+
+    use super::*;
+
+    #[test]
+    fn remedy_names_a_stopped_socket_proxy_and_does_not_bypass_it() {
+        let socket = Path::new("/run/engine/docker.sock");
+        for is_in_container in [false, true] {
+            for found in [
+                SocketPathState::Closed,
+                SocketPathState::Missing,
+                SocketPathState::MissingDirectory,
+            ] {
+                let Problem {
+                    remedy, command, ..
+                } = with_missing_socket_remedy(Problem::default(), socket, found, is_in_container);
+                assert!(remedy.contains("/run/engine/docker.sock"), "{remedy}");
+                assert!(
+                    !remedy.contains("/var/run") && command.is_empty(),
+                    "{remedy}: {command}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn default_socket_needs_docker_or_a_mount() {
+        let socket = Path::new("/run/docker.sock");
+        let problem = |is_in_container| {
+            with_missing_socket_remedy(
+                Problem::default(),
+                socket,
+                SocketPathState::Missing,
+                is_in_container,
+            )
+        };
+        assert_eq!(problem(false).command, "sudo systemctl start docker");
+        assert!(
+            problem(true)
+                .remedy
+                .ends_with("-v /var/run/docker.sock:/run/docker.sock")
+        );
+    }
+
+    #[test]
+    fn only_a_socket_counts_as_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let at = |name| directory.path().join(name);
+        drop(UnixListener::bind(at("closed")).unwrap());
+        for (path, expected) in [
+            (at("closed"), SocketPathState::Closed),
+            (at("none"), SocketPathState::Missing),
+            (at("none/none"), SocketPathState::MissingDirectory),
+            (at(""), SocketPathState::OtherFile),
+        ] {
+            assert_eq!(
+                SocketPathState::classify(&path),
+                expected,
+                "{}",
+                path.display()
+            );
+        }
+        let refused = EngineError::Connect(ErrorKind::ConnectionRefused.into());
+        let problem = refused.problem(&EngineEndpoint::Unix("/dev/null".into()));
+        assert_eq!(problem.cause, "/dev/null is not a socket");
+    }
+}

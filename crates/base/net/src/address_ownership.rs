@@ -1,0 +1,127 @@
+//! Checks that a container still owns its IP address; see [`AddressOwnership`]. The check needs no
+//! privilege, Docker daemon or agent, takes two system calls, and waits for no kernel lock.
+//!
+//! It must pass after each connect to a private port, and before each datagram sent to one.
+
+use std::{
+    io::{self, ErrorKind},
+    net::SocketAddr,
+    os::{fd::AsFd, unix::net::UnixDatagram},
+};
+
+use catalog::{AddressOwnership, BridgePort};
+use rustix::{
+    io::Errno,
+    process::{Pid, test_kill_process},
+};
+
+/// Succeeds if the container still owns its address, or if the address is not a container's. A
+/// connection established before a successful call therefore leads to that container. `socket` is
+/// any socket in the host's network namespace.
+///
+/// # Errors
+/// `ConnectionRefused` otherwise.
+pub fn verify_ownership(residence: Option<AddressOwnership>, socket: impl AsFd) -> io::Result<()> {
+    let reason = match residence {
+        None => return Ok(()),
+        Some(AddressOwnership::Unknown) => "Docker has not confirmed the address of its container",
+        Some(AddressOwnership::Known { port, process }) => {
+            let has_port =
+                port.is_none_or(|port| port_at(port.index, port.bridge, socket) == Some(port));
+            if has_port && process.is_none_or(is_running) {
+                return Ok(());
+            }
+            "its container no longer has this address"
+        }
+    };
+    Err(io::Error::new(ErrorKind::ConnectionRefused, reason))
+}
+
+/// Binds a socket that will connect to `address` to the container's bridge. Otherwise a route added
+/// later, for example by a VPN, could send its packets to another machine. Linux before 5.7
+/// requires `CAP_NET_RAW` for this.
+pub fn bind_to_bridge(residence: Option<AddressOwnership>, socket: impl AsFd, address: SocketAddr) {
+    #[cfg(target_os = "linux")]
+    if let Some(AddressOwnership::Known {
+        port: Some(port), ..
+    }) = residence
+    {
+        let (socket, bridge) = (socket2::SockRef::from(&socket), port.bridge.try_into().ok());
+        let bound = match address {
+            SocketAddr::V4(_) => socket.bind_device_by_index_v4(bridge),
+            SocketAddr::V6(_) => socket.bind_device_by_index_v6(bridge),
+        };
+        if let Err(error) = bound {
+            tracing::debug!(%error, "cannot bind a socket to the bridge of its container");
+        }
+    }
+    #[cfg(not(target_os = "linux"))]
+    let _ = (residence, socket, address);
+}
+
+/// Returns whether the container was known to own its address, and no longer does.
+pub fn has_lost_address(residence: AddressOwnership) -> bool {
+    // Running out of descriptors does not mean that the container is gone.
+    let Ok(socket) = UnixDatagram::unbound() else {
+        return false;
+    };
+    residence != AddressOwnership::Unknown && verify_ownership(Some(residence), socket).is_err()
+}
+
+/// Returns the interface with this index, if there is one.
+#[cfg(target_os = "linux")]
+pub(crate) fn port_at(index: u32, bridge: u32, socket: impl AsFd) -> Option<BridgePort> {
+    let name = rustix::net::netdevice::index_to_name_inlined(socket, index).ok()?;
+    Some(BridgePort::new(index, name.as_str(), bridge))
+}
+
+#[cfg(not(target_os = "linux"))]
+fn port_at(_: u32, _: u32, _: impl AsFd) -> Option<BridgePort> {
+    None
+}
+
+fn is_running(process: u32) -> bool {
+    let process = i32::try_from(process).ok().and_then(Pid::from_raw);
+    // Only ESRCH means that the process is gone; that of another user yields EPERM.
+    process.is_some_and(|process| test_kill_process(process) != Err(Errno::SRCH))
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+    use crate::interfaces::LOOPBACK;
+
+    fn is_confirmed(residence: Option<AddressOwnership>) -> bool {
+        let socket = UnixDatagram::unbound().expect("a socket");
+        verify_ownership(residence, socket).is_ok()
+    }
+
+    #[test]
+    fn residence_needs_its_port_and_its_process() {
+        let mut child = Command::new("true").spawn().unwrap();
+        child.wait().unwrap();
+        let (running, ended) = (Some(std::process::id()), Some(child.id()));
+        let present = Some(BridgePort::new(LOOPBACK, "lo", 0));
+        for (port, process, is_there) in [
+            (present, running, true),
+            (present, None, true),
+            (None, running, true),
+            (present, ended, false),
+            (Some(BridgePort::new(LOOPBACK, "veth1", 0)), running, false),
+            (Some(BridgePort::new(1 << 30, "lo", 0)), running, false),
+        ] {
+            let residence = AddressOwnership::Known { port, process };
+            assert_eq!(is_confirmed(Some(residence)), is_there, "{residence:?}");
+            assert_eq!(has_lost_address(residence), !is_there, "{residence:?}");
+        }
+    }
+
+    #[test]
+    fn unknown_residence_is_refused_but_has_not_ended() {
+        assert!(is_confirmed(None));
+        assert!(!is_confirmed(Some(AddressOwnership::Unknown)));
+        assert!(!has_lost_address(AddressOwnership::Unknown));
+    }
+}

@@ -1,0 +1,148 @@
+//! Diagnoses failures to bind the agent's own ports.
+
+use std::{
+    io,
+    net::{SocketAddr, TcpListener, UdpSocket},
+};
+
+use catalog::Protocol;
+use problem::Problem;
+
+use super::port_owner::{self, Owner};
+
+/// The only port that most resolvers can use.
+const DNS_PORT: u16 = 53;
+/// Number of following ports among which a free one is suggested.
+const SUGGESTIONS_MAX: u16 = 20;
+
+/// One of the ports on which the agent itself listens.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AgentPort {
+    Gossip,
+    Api,
+    Dns,
+    Xds,
+}
+
+impl AgentPort {
+    /// Returns the problem's `part`, the port's display name, and the environment variables that
+    /// set its number and its address.
+    pub fn names(self) -> [&'static str; 4] {
+        match self {
+            Self::Gossip => [
+                "gossip",
+                "gossip",
+                "SIDECAR_BIND_PORT",
+                "SIDECAR_GOSSIP_BIND_IP",
+            ],
+            Self::Api => ["api", "API", "SIDECAR_HTTP_BIND", "SIDECAR_HTTP_BIND"],
+            Self::Dns => ["dns", "DNS", "SIDECAR_DNS_BIND", "SIDECAR_DNS_BIND"],
+            Self::Xds => ["envoy", "xDS", "ENVOY_GRPC_PORT", "ENVOY_BIND_IP"],
+        }
+    }
+
+    /// Explains the system's `error` at opening `address`. Blocks while it searches the processes of this host for the
+    /// one that uses the port.
+    pub fn problem(self, address: SocketAddr, error: &io::Error) -> Problem {
+        let [part, name, of_number, of_address] = self.names();
+        let what = format!("{name} port {address} cannot be opened");
+        let problem = Problem::failed(part, what).because(error);
+        match error.kind() {
+            io::ErrorKind::AddrInUse => self.in_use_problem(address, self.owner(address)),
+            io::ErrorKind::AddrNotAvailable => problem.fix(format!(
+                "set {of_address} to an address that `ip address` shows"
+            )),
+            _ => problem.fix(format!(
+                "run as root, or choose another port with {of_number}"
+            )),
+        }
+    }
+
+    /// Returns the program that keeps the agent from opening `address`. Blocks while it searches the processes of this host.
+    pub fn owner(self, address: SocketAddr) -> Option<Owner> {
+        let mut protocols = self.protocols().iter();
+        protocols.find_map(|protocol| port_owner::of(*protocol, address))
+    }
+
+    /// Explains that another program has the port.
+    pub fn in_use_problem(self, address: SocketAddr, owner: Option<Owner>) -> Problem {
+        let [part, name, of_number, of_address] = self.names();
+        let owner = owner.map(|owner| owner.to_string());
+        let owner = owner.as_deref();
+        let owner = owner.unwrap_or("another program, of another user or container");
+        let problem = Problem::failed(part, format!("{name} port {address} is in use"))
+            .because(format!("{owner} holds it"));
+        if self == Self::Dns && address.port() == DNS_PORT {
+            return problem.fix("stop it, or set SIDECAR_DNS_BIND to port 53 of another address, such as the bind address");
+        }
+        let setting = self
+            .free_port_after(address)
+            .map(|free| match of_number == of_address {
+                true => format!("{of_number}={free}"),
+                false => format!("{of_number}={}", free.port()),
+            });
+        problem
+            .fix("stop it, or start the agent with another port")
+            .run(setting.unwrap_or_default())
+    }
+
+    /// Opens the port with its protocols, and closes it again.
+    ///
+    /// # Errors
+    /// Those of the system.
+    pub fn try_bind(self, address: SocketAddr) -> io::Result<()> {
+        self.protocols()
+            .iter()
+            .try_for_each(|protocol| match protocol {
+                Protocol::Tcp => TcpListener::bind(address).map(drop),
+                Protocol::Udp => UdpSocket::bind(address).map(drop),
+            })
+    }
+
+    fn protocols(self) -> &'static [Protocol] {
+        match self {
+            Self::Gossip | Self::Dns => &[Protocol::Udp, Protocol::Tcp],
+            Self::Api | Self::Xds => &[Protocol::Tcp],
+        }
+    }
+
+    /// Finds a free port to suggest. Skips the next port, as the defaults of xDS and the API are
+    /// adjacent.
+    fn free_port_after(self, address: SocketAddr) -> Option<SocketAddr> {
+        let ports = (2..SUGGESTIONS_MAX).filter_map(|step| address.port().checked_add(step));
+        let mut addresses = ports.map(|port| SocketAddr::new(address.ip(), port));
+        addresses.find(|address| self.try_bind(*address).is_ok())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn taken_port_names_its_owner_and_a_free_one() {
+        let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = taken.local_addr().unwrap();
+        let problem = AgentPort::Api.problem(address, &TcpListener::bind(address).unwrap_err());
+        assert_eq!(problem.what, format!("API port {address} is in use"));
+        let owner = format!("(pid {})", std::process::id());
+        assert!(cfg!(not(target_os = "linux")) || problem.cause.contains(&owner));
+        let free = problem.command.strip_prefix("SIDECAR_HTTP_BIND=").unwrap();
+        assert!(free.parse::<SocketAddr>().unwrap().port() > address.port());
+    }
+
+    #[test]
+    fn udp_socket_takes_only_the_ports_that_need_udp() {
+        let taken = UdpSocket::bind("127.0.0.245:0").unwrap();
+        let address = taken.local_addr().unwrap();
+        AgentPort::Api.try_bind(address).unwrap();
+        AgentPort::Gossip.try_bind(address).unwrap_err();
+    }
+
+    #[test]
+    fn foreign_address_names_the_variable_of_the_address() {
+        let address = "192.0.2.1:7946".parse().unwrap();
+        let problem = AgentPort::Gossip.problem(address, &io::ErrorKind::AddrNotAvailable.into());
+        assert!(problem.remedy.starts_with("set SIDECAR_GOSSIP_BIND_IP"));
+    }
+}

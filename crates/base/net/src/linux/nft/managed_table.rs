@@ -1,0 +1,178 @@
+//! A small nf_tables table with fixed rules and one set or map. It is kept in the desired state,
+//! and restored after changes by other programs.
+
+use crate::linux::netlink::{CREATE, attributes::AttributeWriter};
+
+use super::{
+    batch::{Batch, kind},
+    socket::{Nft, NftError},
+    table::{Elements, Rules, Ruleset, elements, rules},
+};
+
+/// An nf_tables table that is kept in a desired state.
+#[derive(Debug)]
+pub struct ManagedTable {
+    ruleset: Ruleset,
+    /// Name of the set or map.
+    set: &'static str,
+    /// Writes the chains, the set and the rules of a new table.
+    fill: fn(&Ruleset, &mut Batch),
+    nft: Option<Nft>,
+    /// The nf_tables generation at which the table was last known to be correct; `None` if its
+    /// state is unknown.
+    generation: Option<u32>,
+    rules: Rules,
+    /// The desired elements; `None` if the table should not exist.
+    elements: Option<Elements>,
+}
+
+impl ManagedTable {
+    pub fn new(ruleset: Ruleset, set: &'static str, fill: fn(&Ruleset, &mut Batch)) -> Self {
+        Self {
+            ruleset,
+            set,
+            fill,
+            nft: None,
+            generation: None,
+            rules: Rules::new(),
+            elements: None,
+        }
+    }
+
+    /// Updates the table to have exactly these elements; `None` deletes the table.
+    pub fn update(&mut self, wanted: Option<Elements>) -> Result<(), NftError> {
+        let before = std::mem::replace(&mut self.elements, wanted);
+        if self.generation.is_some() && before == self.elements {
+            return Ok(());
+        }
+        // Try an incremental update first. It fails if another program has deleted the table.
+        if let (Some(_), Some(before), Some(wanted)) =
+            (self.generation, before, self.elements.clone())
+            && self.apply_diff(&before, &wanted).is_ok()
+        {
+            return Ok(());
+        }
+        self.build()
+    }
+
+    /// Rebuilds the table if another program has changed it. Returns whether it was rebuilt.
+    pub fn restore(&mut self) -> Result<bool, NftError> {
+        if self.is_unchanged()? {
+            return Ok(false);
+        }
+        self.build()?;
+        Ok(true)
+    }
+
+    /// Like [`Self::update`], unless another process has replaced the table.
+    pub fn update_if_owned(&mut self, wanted: Option<Elements>) -> Result<(), NftError> {
+        if self.is_unchanged()? {
+            return self.update(wanted);
+        }
+        // Mark the state as unknown, so that later calls do not treat the table as this process's
+        // own.
+        self.generation = None;
+        Ok(())
+    }
+
+    /// Whether the table still has the expected rules and elements. Reads them back only if the
+    /// nf_tables generation has changed, which is usually due to another table.
+    fn is_unchanged(&mut self) -> Result<bool, NftError> {
+        let Some(expected) = self.generation else {
+            return Ok(false);
+        };
+        if self.elements.is_none() {
+            return Ok(true);
+        }
+        let (table, set) = (self.ruleset.table.clone(), self.set);
+        let nft = self.nft()?;
+        let generation = nft.generation()?;
+        if expected == generation {
+            return Ok(true);
+        }
+        if rules(nft, &table)? != self.rules {
+            return Ok(false);
+        }
+        let current = elements(self.nft()?, &table, set)?;
+        self.generation = Some(generation);
+        Ok(Some(current) == self.elements)
+    }
+
+    fn nft(&mut self) -> Result<&mut Nft, NftError> {
+        match &mut self.nft {
+            Some(nft) => Ok(nft),
+            none => Ok(none.insert(Nft::open()?)),
+        }
+    }
+
+    fn build(&mut self) -> Result<(), NftError> {
+        self.generation = None;
+        let (ruleset, wanted) = (self.ruleset.clone(), self.elements.clone());
+        let generation = self.nft()?.generation()?;
+        let mut batch = self.nft()?.batch();
+        let table = &ruleset.table;
+        let name = |attributes: &mut AttributeWriter<'_>| attributes.text(1, table);
+        // Ensures that there is a table to delete.
+        batch.add(kind::NEW_TABLE, CREATE, name);
+        batch.add(kind::DELETE_TABLE, 0, name);
+        if wanted.is_some() {
+            batch.add(kind::NEW_TABLE, CREATE, name);
+            (self.fill)(&ruleset, &mut batch);
+        }
+        let added = wanted
+            .iter()
+            .flatten()
+            .map(|element| (kind::NEW_ELEMENTS, element));
+        let commits = self.commit(batch, added)?;
+        self.rules = if wanted.is_none() {
+            Rules::new()
+        } else {
+            rules(self.nft()?, table)?
+        };
+        // An unexpected generation means that another program made a concurrent change. The rules
+        // just read may then be that program's, so the state stays unknown.
+        let expected = generation.wrapping_add(commits);
+        self.generation = (self.nft()?.generation()? == expected).then_some(expected);
+        Ok(())
+    }
+
+    /// Adds and deletes the elements that differ.
+    fn apply_diff(&mut self, before: &Elements, wanted: &Elements) -> Result<(), NftError> {
+        let left = before
+            .iter()
+            .filter(|(key, value)| wanted.get(*key) != Some(value));
+        let left = left.map(|element| (kind::DELETE_ELEMENTS, element));
+        let new = wanted
+            .iter()
+            .filter(|(key, value)| before.get(*key) != Some(value));
+        let new = new.map(|element| (kind::NEW_ELEMENTS, element));
+        let batch = self.nft()?.batch();
+        let commits = self.commit(batch, left.chain(new))?;
+        self.generation = self
+            .generation
+            .map(|generation| generation.wrapping_add(commits));
+        Ok(())
+    }
+
+    /// Commits `batch` plus the element changes, split into further batches if they do not fit.
+    /// Returns the number of commits.
+    fn commit<'a>(
+        &mut self,
+        mut batch: Batch,
+        changes: impl Iterator<Item = (u8, (&'a Vec<u8>, &'a Vec<u8>))>,
+    ) -> Result<u32, NftError> {
+        let (ruleset, set) = (self.ruleset.clone(), self.set);
+        let nft = self.nft()?;
+        let mut commits = 1;
+        for (kind, (key, value)) in changes {
+            if batch.len() > nft.batch_bytes_max() {
+                nft.commit(batch)?;
+                batch = nft.batch();
+                commits += 1;
+            }
+            ruleset.element(&mut batch, kind, set, key, value);
+        }
+        nft.commit(batch)?;
+        Ok(commits)
+    }
+}

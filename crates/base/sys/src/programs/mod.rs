@@ -1,9 +1,0 @@
-//! Child processes: spawning, killing and reaping them.
-
-pub mod command;
-mod oom_score;
-pub mod program_output;
-pub mod reaper;
-pub mod shell_words;
-#[cfg(any(test, feature = "testing"))]
-pub mod test_witness;

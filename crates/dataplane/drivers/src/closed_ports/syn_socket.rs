@@ -1,0 +1,115 @@
+//! Raw socket that receives copies of the SYN packets sent to some ports of one address. The kernel
+//! still handles them as usual.
+
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+};
+
+use tokio::net::UdpSocket;
+
+/// Maximum number of ports. The filter has two instructions for each, and older kernels allow it 20 KiB.
+pub(super) const PORTS_MAX: usize = 256;
+/// Bytes of a packet that are received: the longest IPv4 header, and the fixed part of the TCP header.
+const HEADER_BYTES: usize = 80;
+/// Offsets in a TCP header, and two of its flags (RFC 9293, 3.1).
+const DESTINATION_PORT: usize = 2;
+const FLAGS: usize = 13;
+const SYN: u8 = 0x02;
+const ACK: u8 = 0x10;
+
+/// Raw socket that receives TCP connection requests (SYN).
+#[derive(Debug)]
+pub(super) struct SynSocket {
+    /// The raw socket, wrapped as a `UdpSocket` because it has the same interface.
+    socket: UdpSocket,
+}
+
+impl SynSocket {
+    /// Opens a socket for requests to `bind`. It needs the capability `NET_RAW`.
+    #[cfg(target_os = "linux")]
+    pub(super) fn open(bind: IpAddr, ports: &[u16]) -> io::Result<Self> {
+        use socket2::{Domain, Protocol, Socket, Type};
+
+        let address = SocketAddr::new(bind, 0);
+        let socket = Socket::new(Domain::for_address(address), Type::RAW, Some(Protocol::TCP))?;
+        socket.attach_filter(&filter(bind, ports))?;
+        socket.bind(&address.into())?;
+        socket.set_nonblocking(true)?;
+        let socket = UdpSocket::from_std(socket.into())?;
+        Ok(Self { socket })
+    }
+
+    /// Replaces the set of watched ports. SYNs that are already queued are kept.
+    #[cfg(target_os = "linux")]
+    pub(super) fn select(&self, bind: IpAddr, ports: &[u16]) -> io::Result<()> {
+        socket2::SockRef::from(&self.socket).attach_filter(&filter(bind, ports))
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    pub(super) fn open(_: IpAddr, _: &[u16]) -> io::Result<Self> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    pub(super) fn select(&self, _: IpAddr, _: &[u16]) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Returns the client and the port of the next request. Cancel safe.
+    pub(super) async fn next(&self) -> io::Result<(IpAddr, u16)> {
+        let mut packet = [0; HEADER_BYTES];
+        loop {
+            let (length, client): (_, SocketAddr) = self.socket.recv_from(&mut packet).await?;
+            if let Some(port) = requested_port(&packet[..length], client.ip()) {
+                return Ok((client.ip(), port));
+            }
+        }
+    }
+}
+
+/// Returns the destination port of a SYN; `None` for any other packet, which may have arrived
+/// before the filter was attached.
+fn requested_port(packet: &[u8], client: IpAddr) -> Option<u16> {
+    // Raw sockets include the IP header only for IPv4.
+    let segment = match client {
+        IpAddr::V4(_) => packet.get(usize::from(packet.first()? & 0x0f) * 4..)?,
+        IpAddr::V6(_) => packet,
+    };
+    let port = segment.get(DESTINATION_PORT..)?.first_chunk()?;
+    (segment.get(FLAGS)? & (SYN | ACK) == SYN).then(|| u16::from_be_bytes(*port))
+}
+
+/// Returns a classic BPF program that drops all other packets, most of them after five instructions.
+#[cfg(target_os = "linux")]
+fn filter(bind: IpAddr, ports: &[u16]) -> Vec<socket2::SockFilter> {
+    use socket2::SockFilter;
+
+    // Operation codes from linux/bpf_common.h. Loads are relative to the register X.
+    const X_FROM_CONSTANT: u16 = 0x01;
+    const X_FROM_IPV4_HEADER_LENGTH: u16 = 0xb1;
+    const LOAD_BYTE: u16 = 0x50;
+    const LOAD_HALF_WORD: u16 = 0x48;
+    const AND: u16 = 0x54;
+    const JUMP_IF_EQUAL: u16 = 0x15;
+    const RETURN: u16 = 0x06;
+
+    let find_segment = match bind {
+        IpAddr::V4(_) => X_FROM_IPV4_HEADER_LENGTH,
+        IpAddr::V6(_) => X_FROM_CONSTANT,
+    };
+    let mut program = vec![
+        SockFilter::new(find_segment, 0, 0, 0),
+        SockFilter::new(LOAD_BYTE, 0, 0, FLAGS as u32),
+        SockFilter::new(AND, 0, 0, (SYN | ACK).into()),
+        SockFilter::new(JUMP_IF_EQUAL, 1, 0, SYN.into()),
+        SockFilter::new(RETURN, 0, 0, 0),
+        SockFilter::new(LOAD_HALF_WORD, 0, 0, DESTINATION_PORT as u32),
+    ];
+    for port in ports {
+        program.push(SockFilter::new(JUMP_IF_EQUAL, 0, 1, (*port).into()));
+        program.push(SockFilter::new(RETURN, 0, 0, HEADER_BYTES as u32));
+    }
+    program.push(SockFilter::new(RETURN, 0, 0, 0));
+    program
+}

@@ -1,0 +1,378 @@
+//! State of one resource type on a stream: subscription, accepted and rejected resources.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use super::{DEPENDENCY_WAIT_MAX, Protocol, Rejection, Request, truncate_message};
+use crate::envoy::resources::{Resource, ResourceType, Resources};
+use sys::backoff::Backoff;
+
+/// Backoff before a rejected resource is sent again, because the reason may be gone, such as a port in
+/// use. It doubles from the first value up to the maximum.
+pub(super) const RETRY_FIRST: Duration = Duration::from_secs(30);
+const RETRY_MAX: Duration = Duration::from_secs(600);
+/// Maximum number of resources named in an error message that are retried one by one.
+const SINGLE_RETRIES_MAX: usize = 16;
+
+/// Change of a name: its new resource, or `None` for a removal.
+pub(super) type ResourceChange = (Arc<str>, Option<Arc<Resource>>);
+
+/// The client's state for a name.
+#[derive(Debug, Clone)]
+pub(super) enum ClientState {
+    /// Sent on this stream.
+    Resource(Arc<Resource>),
+    /// Sent on an earlier stream, with this version.
+    Version(String),
+    /// The client knows that the resource does not exist.
+    Nothing,
+}
+
+impl ClientState {
+    pub(super) fn version(&self) -> Option<&str> {
+        match self {
+            Self::Resource(resource) => Some(&resource.version),
+            Self::Version(version) => Some(version),
+            Self::Nothing => None,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct RejectedResource {
+    rejection: Rejection,
+    /// Whether the resource is being retried, and the client has not yet ACKed or NACKed it.
+    is_retrying: bool,
+    retry_at: Instant,
+    backoff: Backoff,
+}
+
+/// State of one resource type.
+#[derive(Debug, Default)]
+pub(super) struct TypeState {
+    kind: ResourceType,
+    pub(super) is_subscribed: bool,
+    /// [`Request::version`] of the first request.
+    pub(super) first_version: String,
+    wildcard: bool,
+    had_names: bool,
+    /// Names that the client subscribes to explicitly, so that it must learn if there is no such resource.
+    pub(super) names: BTreeSet<Arc<str>>,
+    pub(super) client: BTreeMap<Arc<str>, ClientState>,
+    /// Names in a rejected response. The client may have applied some of them nevertheless.
+    pub(super) uncertain: BTreeSet<Arc<str>>,
+    /// Names for which the client's state may be outdated.
+    pub(super) dirty: BTreeSet<Arc<str>>,
+    /// Whether the client waits for a response, even an empty one.
+    pub(super) awaits_response: bool,
+    /// Whether the client has received a response.
+    pub(super) has_sent_response: bool,
+    /// Nonce and changes of the outstanding response.
+    pub(super) pending: Option<(String, Vec<ResourceChange>)>,
+    /// Resources that the client rejects.
+    pub(super) rejected: BTreeMap<Arc<str>, RejectedResource>,
+    /// Subsets of rejected responses, which are resent separately to find the rejected resource.
+    pub(super) retry_batches: VecDeque<BTreeSet<Arc<str>>>,
+    /// Names that wait for another resource type, with the start of the wait.
+    pub(super) waiting: BTreeMap<Arc<str>, Instant>,
+}
+
+impl TypeState {
+    pub(super) fn new(kind: ResourceType) -> Self {
+        Self {
+            kind,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn wants(&self, name: &str) -> bool {
+        self.wildcard || self.names.contains(name)
+    }
+
+    pub(super) fn holds(&self, name: &str) -> bool {
+        let client = self.client.get(name);
+        client.is_some_and(|state| state.version().is_some())
+    }
+
+    /// Whether the client has the resource, or may have it after reading all sent responses.
+    pub(super) fn may_hold(&self, name: &str) -> bool {
+        self.holds(name) || self.uncertain.contains(name) || self.is_pending(name, true)
+    }
+
+    /// Whether the client certainly has the resource, regardless of the responses that it has read.
+    pub(super) fn is_sure_to_hold(&self, name: &str) -> bool {
+        self.holds(name) && !self.is_pending(name, false)
+    }
+
+    fn is_pending(&self, name: &str, is_there: bool) -> bool {
+        let mut changes = self.pending.iter().flat_map(|(_, changes)| changes);
+        changes.any(|(changed, resource)| &**changed == name && resource.is_some() == is_there)
+    }
+
+    /// Whether the client rejects this version of the resource, and no retry is due.
+    pub(super) fn rejects(&self, resource: &Resource) -> bool {
+        let refused = self.rejected.get(&resource.name);
+        refused.is_some_and(|refused| {
+            refused.rejection.version == resource.version && !refused.is_retrying
+        })
+    }
+
+    pub(super) fn rejections(&self) -> impl Iterator<Item = Rejection> {
+        self.rejected
+            .values()
+            .map(|refused| refused.rejection.clone())
+    }
+
+    /// Whether a name has waited for another resource type for the maximum time.
+    pub(super) fn is_overdue(&self, name: &str, now: Instant) -> bool {
+        let since = self.waiting.get(name);
+        since.is_some_and(|since| now.duration_since(*since) >= DEPENDENCY_WAIT_MAX)
+    }
+
+    /// Times at which a response may become due without another event.
+    pub(super) fn deadlines(&self) -> impl Iterator<Item = Instant> {
+        let waits = self
+            .waiting
+            .values()
+            .map(|since| *since + DEPENDENCY_WAIT_MAX);
+        waits.chain(self.rejected.values().map(|refused| refused.retry_at))
+    }
+
+    /// Marks all names as possibly outdated.
+    pub(super) fn mark_all_dirty(&mut self, resources: &Resources) {
+        let mut dirty: BTreeSet<_> = self.client.keys().chain(&self.names).cloned().collect();
+        if self.wildcard {
+            let all = resources.all(self.kind);
+            dirty.extend(all.map(|resource| resource.name.clone()));
+        }
+        self.dirty = dirty;
+    }
+
+    /// Applies the client's subscription request.
+    pub(super) fn subscribe(
+        &mut self,
+        protocol: Protocol,
+        request: Request,
+        resources: Option<&Resources>,
+    ) {
+        let is_first = !std::mem::replace(&mut self.is_subscribed, true);
+        if is_first {
+            self.first_version.clone_from(&request.version);
+        }
+        let is_all_new = match protocol {
+            Protocol::Sotw => self.replace_names(request.names, is_first),
+            Protocol::Delta => self.change_names(request, is_first),
+        };
+        if is_all_new && let Some(resources) = resources {
+            self.mark_all_dirty(resources);
+        }
+        self.awaits_response |= is_first;
+        let (wildcard, names) = (self.wildcard, &self.names);
+        self.rejected
+            .retain(|name, _| wildcard || names.contains(name));
+    }
+
+    /// Applies a state-of-the-world subscription, which replaces the names. Returns whether all
+    /// names must be rechecked.
+    fn replace_names(&mut self, names: Vec<String>, is_first: bool) -> bool {
+        let was_wildcard = self.wildcard;
+        self.had_names |= !names.is_empty();
+        self.wildcard = !self.had_names || names.iter().any(|name| name == "*");
+        let names: BTreeSet<Arc<str>> = names
+            .into_iter()
+            .filter(|name| name != "*")
+            .map(Arc::from)
+            .collect();
+        if !is_first && names == self.names && was_wildcard == self.wildcard {
+            return false;
+        }
+        let added: Vec<_> = names.difference(&self.names).cloned().collect();
+        self.awaits_response |= !added.is_empty();
+        self.names = names;
+        for name in added {
+            self.client.remove(&name);
+            self.dirty.insert(name);
+        }
+        self.forget_unwanted();
+        is_first || self.wildcard != was_wildcard
+    }
+
+    /// Applies a delta subscription, which adds and removes names. Returns whether all names must
+    /// be rechecked.
+    fn change_names(&mut self, request: Request, is_first: bool) -> bool {
+        let was_wildcard = self.wildcard;
+        if is_first && request.names.is_empty() {
+            self.wildcard = true;
+        }
+        for name in request.names {
+            if name == "*" {
+                self.wildcard = true;
+                continue;
+            }
+            let name: Arc<str> = name.into();
+            // A client that subscribes again no longer has the resource.
+            self.client.remove(&name);
+            self.dirty.insert(name.clone());
+            self.names.insert(name);
+        }
+        for name in request.unsubscribe {
+            if name == "*" {
+                self.wildcard = false;
+            }
+            self.names.remove(name.as_str());
+        }
+        for (name, version) in request.initial {
+            let name: Arc<str> = name.into();
+            self.client
+                .insert(name.clone(), ClientState::Version(version));
+            self.dirty.insert(name);
+        }
+        if !is_first {
+            self.forget_unwanted();
+        }
+        self.wildcard != was_wildcard
+    }
+
+    /// Forgets the unsubscribed names, whose resources the client drops by itself.
+    fn forget_unwanted(&mut self) {
+        if self.wildcard {
+            return;
+        }
+        let names = &self.names;
+        self.client.retain(|name, _| names.contains(name));
+        self.dirty.retain(|name| names.contains(name));
+        self.uncertain.retain(|name| names.contains(name));
+        self.waiting.retain(|name, _| names.contains(name));
+    }
+
+    /// Records accepted changes. Returns the names that the client rejected before.
+    pub(super) fn record_ack(&mut self, changes: Vec<ResourceChange>) -> Vec<Arc<str>> {
+        let mut freed = Vec::new();
+        for (name, resource) in changes {
+            self.uncertain.remove(&name);
+            if self.rejected.remove(&name).is_some() {
+                freed.push(name.clone());
+            }
+            if !self.wants(&name) {
+                continue;
+            }
+            match resource {
+                Some(resource) => {
+                    self.client.insert(name, ClientState::Resource(resource));
+                }
+                None if self.names.contains(&name) => {
+                    self.client.insert(name, ClientState::Nothing);
+                }
+                None => {
+                    self.client.remove(&name);
+                }
+            }
+        }
+        freed
+    }
+
+    /// Records rejected changes. A resource that was sent alone is the rejected one. Otherwise the
+    /// response is split and its parts are sent separately.
+    pub(super) fn record_nack(
+        &mut self,
+        changes: Vec<ResourceChange>,
+        message: &str,
+        now: Instant,
+    ) {
+        let (sets, removals): (Vec<_>, Vec<_>) = changes
+            .into_iter()
+            .partition(|(_, resource)| resource.is_some());
+        // It is unknown whether the client applied the removals. Repeat them, which does no harm,
+        // unless the response had no other changes: the client would reject it forever.
+        for (name, _) in removals {
+            if sets.is_empty() {
+                self.uncertain.remove(&name);
+                self.client.remove(&name);
+            } else {
+                self.uncertain.insert(name.clone());
+                self.dirty.insert(name);
+            }
+        }
+        if let [(name, Some(resource))] = sets.as_slice() {
+            let before = self.rejected.get(name);
+            let first = Backoff::new(RETRY_FIRST, RETRY_MAX);
+            let mut backoff = before.map_or(first, |before| before.backoff);
+            let what = Rejection {
+                kind: self.kind,
+                name: name.clone(),
+                version: resource.version.clone(),
+                message: truncate_message(message).to_owned(),
+            };
+            let refused = RejectedResource {
+                rejection: what,
+                is_retrying: false,
+                retry_at: now + backoff.next_delay(),
+                backoff,
+            };
+            self.rejected.insert(name.clone(), refused);
+            self.uncertain.remove(name);
+            return;
+        }
+        let names: Vec<Arc<str>> = sets.into_iter().map(|(name, _)| name).collect();
+        self.uncertain.extend(names.iter().cloned());
+        self.retry_in_parts(&names, message);
+    }
+
+    fn retry_in_parts(&mut self, names: &[Arc<str>], message: &str) {
+        let (named, rest): (Vec<_>, Vec<_>) = names
+            .iter()
+            .cloned()
+            .partition(|name| mentions(message, name));
+        if !named.is_empty() && !rest.is_empty() {
+            if named.len() <= SINGLE_RETRIES_MAX {
+                let singly = named.into_iter().map(|name| BTreeSet::from([name]));
+                singly.for_each(|name| self.retry_batches.push_front(name));
+            } else {
+                self.retry_batches.push_front(named.into_iter().collect());
+            }
+            self.retry_batches.push_front(rest.into_iter().collect());
+            return;
+        }
+        let (first, second) = names.split_at(names.len() / 2);
+        for half in [second, first] {
+            let half: BTreeSet<_> = half.iter().cloned().collect();
+            if !half.is_empty() {
+                self.retry_batches.push_front(half);
+            }
+        }
+    }
+
+    /// Schedules rejected resources to be resent once their backoff has expired.
+    pub(super) fn retry_rejected(&mut self, now: Instant) {
+        for (name, refused) in &mut self.rejected {
+            if refused.retry_at <= now {
+                refused.is_retrying = true;
+                refused.retry_at = now + RETRY_MAX;
+                self.retry_batches.push_back(BTreeSet::from([name.clone()]));
+            }
+        }
+    }
+}
+
+/// Whether an error message names a resource. This only affects the order of the retries.
+fn mentions(message: &str, name: &str) -> bool {
+    message.match_indices(name).any(|(at, _)| {
+        let before = message[..at].chars().next_back();
+        before.is_none_or(|char| char.is_whitespace() || "'\"(,;".contains(char))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_message_names_a_resource_by_its_whole_name() {
+        let message = "Error adding/updating listener(s) web:80: cannot bind '10.0.0.1:80'\n";
+        assert!(mentions(message, "web:80"));
+        assert!(!mentions(message, "b:80") && !mentions(message, "eb:80"));
+    }
+}

@@ -1,0 +1,325 @@
+//! Classic mode: a configuration file rendered from a template, and a HAProxy reload for every
+//! change.
+//!
+//! The steps are: render, compare, write a temporary file, verify, install, reload. A failed step
+//! leaves the file and HAProxy unchanged. The first change is applied at once. Later ones wait for
+//! the hold-down and are then applied together. A HAProxy that has died is restarted.
+//!
+//! Nearby instances that recover get their full weight at once, without a ramp-up.
+//!
+//! With the built-in template, an instance that does not read for 25 s counts as lost, like one
+//! whose host is dead. Idle connections to a dead host stay open with HAProxy 2.2 or custom
+//! commands.
+
+use std::{fmt::Display, path::Path, time::SystemTime};
+
+use catalog::Timestamp;
+use problem::{Problem, Reporter};
+use routes::{Routes, View};
+use sys::files::{file_fingerprint::FileFingerprint, user_file};
+use tokio::{task::block_in_place, time::Instant};
+use tracing::{debug, info};
+
+use super::{
+    HaproxyConfig,
+    capacity::{Capacity, ProcessLimits},
+    config_file::ConfigFile,
+    error::HaproxyError,
+    instances::{OmissionReason, TemplateCatalog},
+    process::HaproxyProcess,
+    reconciliation::{HaproxyContext, ReconcileScope},
+    template::{self, TemplateSettings},
+    without_self_loops,
+};
+
+/// The built-in template's `maxconn`, and the number of ports that it opens for statistics.
+const CONNECTIONS_MAX: u64 = 4096;
+const STATISTICS_PORTS: usize = 1;
+/// Oldest HAProxy version that can configure TCP keepalive times.
+const KEEPALIVE_TIMES_VERSION: (u32, u32) = (2, 3);
+
+/// State of classic mode.
+#[derive(Debug, Default)]
+pub(super) struct ClassicMode {
+    /// Configuration that HAProxy runs, rendered with a fixed time for comparison.
+    applied: Option<String>,
+    /// Whether the applied configuration reflects the newest view and template.
+    is_current: bool,
+    /// Metadata of the template file at the last check, to detect changes.
+    template: Option<FileFingerprint>,
+    omissions: Reporter,
+    has_keepalive_times: bool,
+    hold_down_end: Option<Instant>,
+}
+
+impl ClassicMode {
+    /// Makes HAProxy run the configuration of `view`.
+    pub(super) async fn reconcile(
+        &mut self,
+        haproxy: &mut HaproxyContext,
+        view: &View,
+        scope: ReconcileScope,
+    ) -> Result<(), HaproxyError> {
+        haproxy.status.is_running = haproxy.process.is_running();
+        let template = haproxy.process.config.template_file.as_deref();
+        let template = template.and_then(FileFingerprint::from_path);
+        self.is_current &= scope == ReconcileScope::Whole
+            && template == self.template
+            && haproxy.status.is_running != Some(false);
+        self.template = template;
+        if self.is_current {
+            return Ok(());
+        }
+        if let Some(end) = self.hold_down_end.filter(|end| *end > Instant::now()) {
+            return Err(HaproxyError::Deferred(end));
+        }
+        if self.applied.is_none() {
+            self.prepare(&haproxy.process).await;
+        }
+        // Skip the ramp-up of recovering nearby instances: a reload for each step would cost more
+        // than it helps.
+        let routes = without_self_loops(&view.routes.with_final_weights(), haproxy.bind);
+        let catalog = TemplateCatalog::new(&view.catalog, &routes);
+        self.report_omissions(&catalog);
+        self.load(haproxy, &catalog, &routes).await?;
+        self.is_current = true;
+        let missing = catalog.omitted.into_iter().filter(|omitted| {
+            // An instance with only UDP ports is not missing from HAProxy.
+            !matches!(&omitted.reason, OmissionReason::PortsDiffer { has, .. } if has.is_empty())
+        });
+        let missing = missing.map(|omitted| (omitted.hostname, omitted.id));
+        haproxy.served.missing_instances = missing.collect();
+        haproxy.served.routes = view.routes.number;
+        Ok(())
+    }
+
+    async fn prepare(&mut self, process: &HaproxyProcess) {
+        let config = &process.config;
+        if ConfigFile::new(&config.config_file).restore() {
+            info!("reverted an unconfirmed configuration of an earlier run");
+        }
+        // Check the version only with the built-in commands, as configured ones may run another
+        // binary.
+        if config.reload_command.is_none() && config.verify_command.is_none() {
+            let version = process.version().await.map(|(number, _)| number);
+            self.has_keepalive_times = version >= Some(KEEPALIVE_TIMES_VERSION);
+        }
+    }
+
+    /// Renders the configuration, and reloads HAProxy unless it already runs that configuration.
+    async fn load(
+        &mut self,
+        haproxy: &mut HaproxyContext,
+        catalog: &TemplateCatalog,
+        routes: &Routes,
+    ) -> Result<(), HaproxyError> {
+        let (process, config) = (&haproxy.process, &haproxy.process.config);
+        let (name, source) = read_template(config).map_err(step_error("template"))?;
+        let settings = TemplateSettings {
+            bind: haproxy.bind,
+            user: &config.user,
+            group: &config.group,
+            use_hostnames: config.use_hostnames,
+            stats_socket: &config.admin_socket(),
+            capacity: capacity(config, catalog),
+            has_keepalive_times: self.has_keepalive_times,
+            has_syslog: haproxy.has_syslog,
+        };
+        let render = |now| {
+            block_in_place(|| template::render(&name, &source, catalog, &settings, now))
+                .map_err(step_error("template"))
+        };
+        let timeless = render(Timestamp::EPOCH)?;
+        let is_same = self.applied.as_ref() == Some(&timeless);
+        if is_same && haproxy.status.is_running != Some(false) {
+            return Ok(());
+        }
+        let mut content = render(SystemTime::now().into())?;
+        // HAProxy rejects a file without a final newline.
+        if !content.ends_with('\n') {
+            content.push('\n');
+        }
+        let file = ConfigFile::new(&config.config_file);
+        let collect = haproxy.counters.save_before_reload(routes);
+        if let Err(error) = install(process, &file, &content, collect).await {
+            file.restore();
+            return Err(error);
+        }
+        file.confirm();
+        self.applied = Some(timeless);
+        self.hold_down_end = Some(Instant::now() + config.hold_down);
+        haproxy.status.is_running = process.is_running();
+        haproxy.status.count_reload(is_same);
+        if !is_same {
+            let services = catalog.services.len();
+            info!(services, "HAProxy runs a new configuration");
+        }
+        Ok(())
+    }
+
+    fn report_omissions(&mut self, catalog: &TemplateCatalog) {
+        self.omissions.set(catalog.omitted.iter().map(|omitted| {
+            let (service, id, host) = (&omitted.service, &omitted.id, &omitted.hostname);
+            let what = format!(
+                "instance is left out of HAProxy's configuration: {service} {id} at {host}"
+            );
+            let problem = Problem::warning("route", what)
+                .about(id)
+                .because(&omitted.reason);
+            problem.fix("set the same labels on all instances")
+        }));
+    }
+}
+
+fn step_error<E: Display>(step: &'static str) -> impl Fn(E) -> HaproxyError {
+    move |error| HaproxyError::Step(step, error.to_string())
+}
+
+/// Verifies and installs a configuration, and reloads HAProxy.
+async fn install(
+    process: &HaproxyProcess,
+    file: &ConfigFile,
+    content: &str,
+    before_reload: impl Future<Output = ()>,
+) -> Result<(), HaproxyError> {
+    let config = &process.config;
+    let socket = handover_socket(&file.text());
+    let draft = block_in_place(|| file.write(content))?;
+    let verify = async || {
+        process
+            .verify(file.draft_path())
+            .await
+            .map_err(step_error("verify"))
+    };
+    let command = config.verify_command.as_ref();
+    if command.is_none_or(|command| {
+        process
+            .command_with_file(command, file.draft_path())
+            .is_some()
+    }) {
+        verify().await?;
+        block_in_place(|| file.install(draft))?;
+    } else {
+        // The verify command does not name the file, so it can only check the installed one.
+        block_in_place(|| file.install(draft))?;
+        verify().await?;
+    }
+    before_reload.await;
+    let can_hand_over = config.reload_command.is_none() && !process.pids().is_empty();
+    if let Some(socket) = socket.filter(|_| can_hand_over) {
+        match process.start(&["-x", &socket]).await {
+            Ok(()) => return Ok(()),
+            Err(error) => {
+                debug!(%error, "HAProxy cannot take over the listeners; it opens its own");
+            }
+        }
+    }
+    process.start(&[]).await.map_err(step_error("reload"))
+}
+
+/// Returns the connection and thread limits. They are computed only if this agent starts HAProxy;
+/// with a custom reload command the process limits are unknown.
+fn capacity(config: &HaproxyConfig, catalog: &TemplateCatalog) -> Capacity {
+    if config.reload_command.is_some() {
+        return Capacity {
+            connections: CONNECTIONS_MAX,
+            threads: None,
+        };
+    }
+    let ports = catalog.services.values().map(|service| service.ports.len());
+    let ports = ports.sum::<usize>() + catalog.vacant.len() + STATISTICS_PORTS;
+    ProcessLimits::for_master(None).capacity(ports as u64, CONNECTIONS_MAX)
+}
+
+/// Returns the template's name and source.
+fn read_template(config: &HaproxyConfig) -> Result<(String, String), String> {
+    let Some(path) = &config.template_file else {
+        return Ok(("haproxy.cfg".to_owned(), template::BUILT_IN.to_owned()));
+    };
+    let bytes =
+        std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    // As in Go, a template may contain invalid UTF-8.
+    let source = user_file::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes));
+    Ok((name.into_owned(), source.into_owned()))
+}
+
+/// Returns the socket over which a HAProxy with this configuration passes its listeners to a successor.
+fn handover_socket(text: &str) -> Option<String> {
+    let mut sockets = text.lines().filter_map(|line| {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let ["stats", "socket", path, options @ ..] = &words[..] else {
+            return None;
+        };
+        let hands_over = options
+            .windows(2)
+            .any(|pair| pair == ["expose-fd", "listeners"]);
+        (hands_over && path.starts_with('/')).then(|| (*path).to_owned())
+    });
+    sockets.find(|path| Path::new(path).exists())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use catalog::{
+        Author, CatalogState as Catalog, ExpiryPolicy, LocalHost, Locality, LocalityPolicy,
+    };
+    use routes::RouteDeriver;
+
+    use super::*;
+    use crate::haproxy::test_script::{config, plane};
+    use proxy::{
+        plane::Plane as _,
+        test_data::{now, service},
+    };
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn missing_final_newline_is_added() {
+        let dir = tempfile::tempdir().unwrap();
+        let template_file = dir.path().join("template");
+        std::fs::write(&template_file, "global\n    daemon").unwrap();
+        let mut config = config(dir.path());
+        config.template_file = Some(template_file);
+        let view = Arc::new(View::empty("here", "lab"));
+        plane(&config).apply(&view).await;
+        let text = std::fs::read_to_string(&config.config_file).unwrap();
+        assert_eq!(text, "global\n    daemon\n");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn changed_zone_of_a_host_changes_the_configuration() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = config(dir.path());
+        let mut catalog = Catalog::new("here", "lab");
+        for host in ["here", "far"] {
+            catalog.member_up(host, ExpiryPolicy::Membership, now());
+            let mut instance = service(host, "1", "web", &[(10_000, 8001)]);
+            instance.locality = Some(LocalityPolicy::Zone);
+            catalog.apply(instance, Author::Own, now()).unwrap();
+        }
+        let mut deriver = RouteDeriver::for_host_at([10, 0, 0, 1].into());
+        let mut plane = plane(&config);
+        for (zone, servers) in [("b", 1), ("a", 2), ("b", 1)] {
+            for (host, zone) in [("here", "a"), ("far", zone)] {
+                let (zone, region) = (zone.to_owned(), String::new());
+                catalog.set_locality(host, Some(Locality { zone, region }));
+            }
+            let routes = deriver.derive(catalog.snapshot(), &LocalHost::default());
+            let number = routes.number;
+            let view = Arc::new(View {
+                catalog: Arc::new(catalog.snapshot().clone()),
+                routes,
+                is_routing: true,
+                ..View::empty("here", "lab")
+            });
+            plane.apply(&view).await;
+            assert_eq!(plane.report().served.unwrap().routes, number);
+            let text = std::fs::read_to_string(&config.config_file).unwrap();
+            let count =
+                text.matches(" cookie far-").count() + text.matches(" cookie here-").count();
+            assert_eq!(count, servers, "{text}");
+        }
+    }
+}

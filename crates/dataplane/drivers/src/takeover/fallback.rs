@@ -1,0 +1,380 @@
+//! Runs the built-in proxy alongside HAProxy or Envoy, for the ports that those cannot serve, and
+//! for tunnels from other hosts.
+//!
+//! When the host switches away from HAProxy, the built-in proxy steers each port to itself before
+//! HAProxy stops.
+
+use std::{sync::Arc, time::Duration};
+
+use catalog::LocalHost;
+use routes::{Intake, PortMap, PortPlacement, Route, Routes, View};
+use tokio::{sync::watch, time::timeout};
+
+use super::OVERLAP;
+use crate::kinds::BuiltinPorts;
+use proxy::{
+    builtin::BuiltinPlane,
+    plane::{Counters, NextCheck, Plane, Planes, Predecessor, Report},
+};
+
+/// Maximum time that HAProxy or Envoy waits for the built-in proxy. All its other route changes are
+/// delayed too.
+const BUILTIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Converts a route that HAProxy or Envoy serves into the built-in proxy's version of it, which
+/// never binds the port number.
+///
+/// The built-in proxy gets these external routes because it may still have connections for them, or
+/// hold their ports for a returning service.
+fn without_port_binding(route: &Route, lent: Option<Intake>, host: &LocalHost) -> Arc<Route> {
+    let redirected = PortPlacement::builtin(Intake::Redirected);
+    let placement = match (lent, route.placement.preferred()) {
+        (Some(Intake::Steered), Some(Intake::Steered)) => route.placement,
+        (Some(_), Some(Intake::Steered)) if host.can_redirect => redirected.with_steering(),
+        (Some(_), _) if host.can_redirect => redirected,
+        _ => PortPlacement::External,
+    };
+    Arc::new(Route {
+        placement,
+        ..route.clone()
+    })
+}
+
+/// Wraps the built-in proxy: passes it only its share of the routes, and starts it only when there
+/// is something to serve.
+#[derive(Debug)]
+pub struct FallbackPlane<P> {
+    proxy: P,
+    ports: BuiltinPorts,
+    #[cfg_attr(not(target_os = "linux"), expect(dead_code))]
+    gossip_port: u16,
+    predecessor_rx: watch::Receiver<Predecessor>,
+    is_started: bool,
+    /// Newest view.
+    view: Option<Arc<View>>,
+    /// The TCP routes of the last view sent to the proxy: as in the view (`followed`), and as
+    /// converted for the proxy (`passed`).
+    followed: PortMap<Route>,
+    passed: PortMap<Route>,
+    /// Whether the previous agent's proxy has changed state since the routes were last sent.
+    is_outdated: bool,
+}
+
+impl<P: Plane> FallbackPlane<P> {
+    /// Creates a fallback that has not started `proxy`.
+    pub fn new(
+        proxy: P,
+        ports: BuiltinPorts,
+        gossip_port: u16,
+        predecessor_rx: watch::Receiver<Predecessor>,
+    ) -> Self {
+        Self {
+            proxy,
+            ports,
+            gossip_port,
+            predecessor_rx,
+            is_started: false,
+            view: None,
+            followed: PortMap::default(),
+            passed: PortMap::default(),
+            is_outdated: false,
+        }
+    }
+
+    /// Gives the proxy its share of the newest routes.
+    async fn send_routes(&mut self) -> NextCheck {
+        let view = self.view.clone()?;
+        let predecessor = self.predecessor_rx.borrow_and_update().clone();
+        let mut routes = self.ports.select_routes(&view.routes);
+        self.is_started |= predecessor != Predecessor::Absent || !routes.is_empty();
+        if !self.is_started {
+            return None;
+        }
+        if std::mem::take(&mut self.is_outdated) {
+            self.followed = PortMap::default();
+            self.passed = PortMap::default();
+        }
+        for (port, route) in view.routes.by_port.changes_since(&self.followed) {
+            let own = routes.by_port.get(&port).cloned();
+            let other = || {
+                route.map(|route| {
+                    without_port_binding(route, predecessor.retained_port(port), &view.host)
+                })
+            };
+            match own.or_else(other) {
+                Some(route) => self.passed.insert(port, route),
+                None => self.passed.remove(&port),
+            };
+        }
+        self.followed = view.routes.by_port.clone();
+        routes.by_port = self.passed.clone();
+        self.proxy.apply(&View::from_routes(routes)).await
+    }
+
+    fn routes_number(&self) -> u64 {
+        self.view.as_ref().map_or(0, |view| view.routes.number)
+    }
+}
+
+impl<P: Plane> Plane for FallbackPlane<P> {
+    const NAME: &'static str = P::NAME;
+
+    async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
+        if self.routes_number() == view.routes.number {
+            return None;
+        }
+        self.view = Some(view.clone());
+        self.send_routes().await
+    }
+
+    async fn check(&mut self) -> NextCheck {
+        if self.is_outdated {
+            self.send_routes().await;
+        }
+        if self.is_started {
+            return self.proxy.check().await;
+        }
+        // Remove redirect rules left by an earlier proxy: they would blackhole the other data
+        // plane's clients.
+        #[cfg(target_os = "linux")]
+        if self.view.is_some() {
+            proxy::nft::remove_abandoned(self.gossip_port);
+        }
+        None
+    }
+
+    async fn end(self, leaving: bool) {
+        self.proxy.end(leaving).await;
+    }
+
+    fn counters(&self) -> Option<Arc<dyn Counters>> {
+        self.proxy.counters()
+    }
+
+    fn report(&self) -> Report {
+        let mut report = self.proxy.report();
+        let has_projects = self.view.iter().any(|view| !view.routes.named.is_empty());
+        if self.ports == BuiltinPorts::None && !has_projects {
+            report.served = None;
+        } else if !self.is_started {
+            report.served.get_or_insert_default().routes = self.routes_number();
+        }
+        report
+    }
+
+    async fn event(&mut self) -> NextCheck {
+        tokio::select! {
+            requested = self.proxy.event() => requested,
+            Ok(()) = self.predecessor_rx.changed() => {
+                self.is_outdated = true;
+                Some(tokio::time::Instant::now())
+            }
+        }
+    }
+}
+
+/// Returns the inputs for HAProxy or Envoy, and the task that forwards views to them. A view that
+/// moves a port to the built-in proxy is held back until the proxy has applied it. The proxy serves
+/// the port without binding its number, so the port always has a listener.
+pub fn behind_fallback(planes: &Planes) -> (Planes, impl Future<Output = Option<()>> + use<>) {
+    let (views_tx, views_rx) = watch::channel(Arc::new(View::empty("", "")));
+    let mut source = planes.clone();
+    source.views_rx.mark_changed();
+    let forward = async move {
+        loop {
+            source.views_rx.changed().await.ok()?;
+            let view = source.views_rx.borrow_and_update().clone();
+            let before = views_tx.borrow().routes.clone();
+            // Hold back the first view too, as an earlier agent's proxy may still have the ports
+            // bound.
+            let is_first = before.number == 0 && view.routes.number != 0;
+            let takes_port = has_new_redirection(&before, &view.routes);
+            if is_first || takes_port {
+                source.ports_released.cancelled().await;
+                let is_served = |name: &str, report: &Report| {
+                    name != BuiltinPlane::NAME || report.serves(view.routes.number)
+                };
+                drop(timeout(BUILTIN_TIMEOUT, source.reports.wait_for_all(is_served)).await);
+            }
+            if takes_port {
+                tokio::time::sleep(OVERLAP).await;
+            }
+            views_tx.send_replace(view);
+        }
+    };
+    let planes = Planes {
+        views_rx,
+        ..planes.clone()
+    };
+    (planes, forward)
+}
+
+/// Whether `new` redirects a TCP port that HAProxy or Envoy may serve. Before the first routes, it may serve any port.
+fn has_new_redirection(old: &Routes, new: &Routes) -> bool {
+    let was_direct = |port| {
+        old.by_port
+            .get(port)
+            .is_some_and(|old| !old.needs_builtin())
+    };
+    let mut routes = new.by_port.iter().filter(|_| old.number != new.number);
+    routes.any(|(port, route)| {
+        route.placement.fallback() == Some(Intake::Redirected)
+            && (old.number == 0 || was_direct(port))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+    use proxy::{
+        builtin::{Options, PlaneStatus},
+        plane::{PlaneDetail, ServedRoutes},
+    };
+
+    #[test]
+    fn lent_port_leaves_its_number_to_the_other_proxy() {
+        use Intake::{Direct, Redirected, Steered};
+        let (direct, redirected) = (PortPlacement::default(), PortPlacement::builtin(Redirected));
+        let steered = direct.with_steering();
+        for (placement, lent, can_redirect, expected) in [
+            (steered, Some(Steered), false, steered),
+            (steered, Some(Direct), true, redirected.with_steering()),
+            (direct, Some(Steered), true, redirected),
+            (steered, Some(Direct), false, PortPlacement::External),
+            (steered, None, true, PortPlacement::External),
+        ] {
+            let route = Route {
+                placement,
+                ..Route::default()
+            };
+            let host = LocalHost {
+                can_redirect,
+                ..LocalHost::default()
+            };
+            assert_eq!(
+                without_port_binding(&route, lent, &host).placement,
+                expected,
+                "{placement:?} {lent:?}"
+            );
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn other_proxy_loses_a_port_after_its_redirection() {
+        let (direct, redirected) = (
+            PortPlacement::default(),
+            PortPlacement::builtin(Intake::Redirected),
+        );
+        let (views_tx, views_rx) = watch::channel(Arc::new(View::empty("here", "lab")));
+        let planes = Planes::new(views_rx, CancellationToken::new());
+        let serve = |routes| {
+            let mut report = Report::from_detail(PlaneDetail::Builtin(Arc::default()));
+            report.served = Some(ServedRoutes {
+                routes,
+                ..ServedRoutes::default()
+            });
+            planes.reports.publish(BuiltinPlane::NAME, report);
+        };
+        serve(0);
+        let (mut other, forward) = behind_fallback(&planes);
+        tokio::spawn(forward);
+        // Port, its placement, milliseconds until the built-in proxy serves it and until the other one gets the view.
+        let steps = [
+            (80, redirected, 100, 350),
+            (80, direct, 100, 0),
+            (80, redirected, 1000, 1250),
+            (80, redirected, 100, 0),
+            (81, redirected, 100, 0),
+            (81, direct, 100, 0),
+            (81, redirected, 60_000, 5250),
+        ];
+        for (number, (port, placement, served_after, expected)) in (1..).zip(steps) {
+            let route = Route {
+                placement,
+                ..Route::default()
+            };
+            views_tx.send_replace(View::from_routes(Routes {
+                by_port: [(port, Arc::new(route))].into(),
+                number,
+                ..Routes::default()
+            }));
+            let start = Instant::now();
+            let builtin = async {
+                tokio::time::sleep(Duration::from_millis(served_after)).await;
+                serve(number);
+            };
+            let delay = async {
+                let view = other.views_rx.wait_for(|view| view.routes.number == number);
+                view.await.map(|_| start.elapsed().as_millis()).unwrap()
+            };
+            assert_eq!(tokio::join!(builtin, delay).1, expected, "step {number}");
+        }
+    }
+
+    #[tokio::test]
+    async fn udp_routes_are_served_once_the_proxy_has_opened_their_ports() {
+        let proxy = BuiltinPlane::new(&Options::default(), [127, 0, 0, 243].into(), None);
+        let (status_rx, mut fallback) = (
+            proxy.status(),
+            FallbackPlane::new(
+                proxy,
+                BuiltinPorts::Fallback,
+                0,
+                watch::channel(Predecessor::Absent).1,
+            ),
+        );
+        let served =
+            |fallback: &FallbackPlane<BuiltinPlane>| fallback.report().served.unwrap().routes;
+        let mut routes = Routes {
+            by_port: [(25_080, Arc::default())].into(),
+            number: 6,
+            ..Routes::default()
+        };
+        fallback.apply(&View::from_routes(routes.clone())).await;
+        fallback.check().await;
+        assert_eq!(served(&fallback), 6);
+        assert_eq!(**status_rx.borrow(), PlaneStatus::default());
+        routes.udp.insert(25_514, Arc::default());
+        routes.number = 7;
+        fallback.apply(&View::from_routes(routes)).await;
+        assert_eq!(served(&fallback), 7);
+        let listen = status_rx.borrow().udp[&25_514].listen.clone();
+        assert_eq!(listen, proxy::builtin::ListenState::Listening);
+        assert!(status_rx.borrow().ports.is_empty());
+    }
+
+    #[tokio::test]
+    async fn port_that_answers_503_is_free_when_its_route_goes_to_the_other_proxy() {
+        let address = std::net::SocketAddr::from(([127, 0, 0, 244], 25_080));
+        let proxy = BuiltinPlane::new(&Options::default(), address.ip(), None);
+        let predecessor_rx = watch::channel(Predecessor::Absent).1;
+        let mut fallback = FallbackPlane::new(proxy, BuiltinPorts::Fallback, 0, predecessor_rx);
+        let route = |placement| Route {
+            mode: catalog::ProxyMode::Http,
+            placement,
+            ..Route::default()
+        };
+        let steps = [
+            (Some(route(PortPlacement::builtin(Intake::Direct))), false),
+            (None, false),
+            (Some(route(PortPlacement::default())), true),
+        ];
+        for (number, (route, is_free)) in (1..).zip(steps) {
+            let by_port = route.map(|route| (address.port(), Arc::new(route)));
+            let routes = Routes {
+                by_port: by_port.into_iter().collect(),
+                number,
+                ..Routes::default()
+            };
+            fallback.apply(&View::from_routes(routes)).await;
+            assert_eq!(
+                std::net::TcpListener::bind(address).is_ok(),
+                is_free,
+                "step {number}"
+            );
+        }
+    }
+}

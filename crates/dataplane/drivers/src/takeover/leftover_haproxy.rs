@@ -1,0 +1,114 @@
+//! Stops a HAProxy left behind by an earlier agent with another data plane or mode. Otherwise it
+//! would keep all ports, with old routes.
+//!
+//! The settings that named its files may be gone, and earlier releases leave no record of them. So
+//! the process is found by its command line. It is stopped only if it runs in this network
+//! namespace, with a sidecar configuration that listens at the bind address, and if no other agent
+//! and no `haproxy-api` controls it.
+
+use std::{
+    fs,
+    net::{IpAddr, SocketAddr},
+    os::unix::fs::MetadataExt as _,
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use net::port_owner;
+use rustix::process::Pid;
+use sys::files::user_file;
+
+use crate::haproxy::{
+    HaproxyConfig,
+    process::{self, HaproxyProcess, RUNTIME_FILE, option_path},
+    runtime::{LOCK_FILE, probe_bind},
+    signals,
+};
+
+/// Timeout for HAProxy to close its ports, and the interval at which that is polled.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Maximum size of a configuration file, in bytes.
+const CONFIG_BYTES_MAX: u64 = 64 << 20;
+
+/// Soft-stops leftover HAProxy processes, and blocks until their ports are free. Their connections
+/// continue. With `is_used`, the HAProxy of `config` is kept.
+pub(super) fn stop_leftovers(config: &HaproxyConfig, is_used: bool, bind: IpAddr) {
+    // Unlike `ns/net`, this file is visible for the processes of other users. Each namespace has its own inode.
+    let namespace = |pid: Pid| Some(fs::metadata(format!("/proc/{pid}/net/dev")).ok()?.ino());
+    let own_namespace = namespace(rustix::process::getpid());
+    let used = HaproxyProcess::new(config.clone());
+    let mut leftovers = Vec::new();
+    // Filter by name first, because reading the command line of a hung process can block.
+    let is_related = |number: &u32| {
+        let name = port_owner::process_name(*number);
+        name.contains("haproxy") || name.contains("sidecar") || config.binary.ends_with(&name)
+    };
+    let related = port_owner::processes().filter(is_related);
+    let pids = related.filter_map(|number| Pid::from_raw(number.cast_signed()));
+    for pid in pids.filter(|pid| namespace(*pid) == own_namespace) {
+        let arguments = process::command_line_of(pid);
+        let mut command = arguments.iter().take(2);
+        if command.any(|name| name.ends_with("haproxy-api")) {
+            return;
+        }
+        // A configured reload command may control any HAProxy but that of runtime mode.
+        let is_reloaded = used.config.reload_command.is_some()
+            && option_path(&arguments, "-f") != Some(Path::new(RUNTIME_FILE));
+        if !(is_used && (is_reloaded || used.pids().contains(&pid))) {
+            leftovers.extend(leftover_port(pid, &arguments, config, bind).map(|port| (pid, port)));
+        }
+    }
+    for (pid, port) in leftovers {
+        tracing::info!(%pid, "ending the HAProxy of an earlier agent with other settings");
+        signals::soft_stop(pid);
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        while probe_bind(SocketAddr::new(bind, port)).is_err() && Instant::now() < deadline {
+            std::thread::sleep(RELEASE_POLL_INTERVAL);
+        }
+    }
+}
+
+/// Returns the last port of a process at the bind address, if it is a HAProxy that an agent left behind.
+fn leftover_port(
+    pid: Pid,
+    arguments: &[String],
+    config: &HaproxyConfig,
+    bind: IpAddr,
+) -> Option<u16> {
+    let dir = option_path(arguments, "-C");
+    let path = |name| {
+        Some(
+            dir.unwrap_or_else(|| Path::new(""))
+                .join(option_path(arguments, name)?),
+        )
+    };
+    let (file, pid_file) = (path("-f")?, path("-p")?);
+    if !file.is_file() || !pid_file.is_file() || !process::read_pids(&pid_file).contains(&pid) {
+        return None;
+    }
+    let content = user_file::read(&file, CONFIG_BYTES_MAX).ok()?;
+    // A file rendered from an operator's template lacks the marker comment, so also recognise the
+    // agent's command line.
+    let has_own_command = file == config.config_file && arguments[1..3] == ["-D", "-f"];
+    let is_ours = content.starts_with("# Made by sidecar") || has_own_command;
+    if !is_ours || dir.is_some_and(is_locked) {
+        return None;
+    }
+    content.lines().rev().find_map(|line| {
+        let address = line
+            .trim()
+            .strip_prefix("bind")?
+            .split_whitespace()
+            .next()?;
+        let (ip, ports) = address.rsplit_once(':')?;
+        let port = ports.rsplit('-').next()?.parse().ok()?;
+        (ip.trim_matches(['[', ']']).parse() == Ok(bind)).then_some(port)
+    })
+}
+
+/// Whether an agent controls the HAProxy of a runtime directory.
+fn is_locked(dir: &Path) -> bool {
+    let lock = dir.join(LOCK_FILE);
+    lock.is_file() && fs::File::open(lock).is_ok_and(|file| file.try_lock().is_err())
+}

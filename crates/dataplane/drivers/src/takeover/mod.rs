@@ -1,0 +1,176 @@
+//! The order in which data planes release and take over ports. `routes::port_placement` decides
+//! which proxy serves a port in the end.
+//!
+//! The rule: the built-in proxy can serve a port without binding it, so it takes a port over before
+//! another data plane releases it, and keeps a port until another one serves it. Without the
+//! privileges for that, the port is closed for a moment.
+//!
+//! When an agent starts, the previous agent's data planes serve until routing begins. Then:
+//! 1. With HAProxy or Envoy, BPF programs are detached. An earlier built-in proxy keeps its ports
+//!    temporarily: they are *lent* to it ([`fallback`]).
+//! 2. A HAProxy that is no longer configured is stopped ([`leftover_haproxy`]), unless the built-in proxy can
+//!    steer connections.
+//! 3. The built-in proxy gets the routes and unbinds the ports. Then HAProxy or Envoy gets the
+//!    routes.
+//! 4. When all serve the routes, a HAProxy that step 2 spared is stopped, and the agent is ready.
+//! 5. The built-in proxy closes each lent port once the other data plane serves it, and keeps the
+//!    existing connections. If it is the only data plane, BPF programs are detached.
+//! 6. The nf_tables rules of early versions are removed after their last connection
+//!    ([`legacy_rules`]).
+//!
+//! Later, a port may move from HAProxy or Envoy to the built-in proxy. The built-in proxy opens it
+//! first ([`fallback`]).
+//!
+//! Two cases are handled elsewhere. HAProxy's port is released for a starting container in a
+//! separate task, because that cannot wait for a reload. The proxy process detaches BPF programs
+//! itself, because agents of earlier releases rely on that.
+
+mod fallback;
+#[cfg(target_os = "linux")]
+mod leftover_haproxy;
+#[cfg(target_os = "linux")]
+mod legacy_rules;
+
+use std::{net::IpAddr, time::Duration};
+
+use catalog::Protocol;
+use problem::{Problem, Reporter};
+use routes::wait_for_routing;
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+pub use self::fallback::{FallbackPlane, behind_fallback};
+#[cfg(target_os = "linux")]
+pub use self::legacy_rules::LegacyRules;
+use crate::{
+    haproxy::HaproxyConfig,
+    kinds::{BuiltinPorts, DataPlaneKind},
+};
+use proxy::plane::{Planes, Predecessor, Report};
+
+/// Time for the data plane to serve the first routes. After it, the agent counts as started; the data plane has
+/// logged its error by then.
+const FIRST_ROUTES_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long two data planes both serve a port, so that the old one can accept its last clients, and
+/// the new one can start the listeners that it has confirmed.
+const OVERLAP: Duration = Duration::from_millis(250);
+/// Interval of the attempts to detach BPF programs.
+const DETACH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The takeover from an earlier agent's data planes by those of this agent.
+#[derive(Debug)]
+pub struct Takeover {
+    /// Data planes of this agent.
+    pub kind: DataPlaneKind,
+    /// The data planes' views and reports.
+    pub planes: Planes,
+    /// Address of the services; `None` without a data plane.
+    pub bind: Option<IpAddr>,
+    /// Gossip port of the agent. It distinguishes agents in one network namespace.
+    pub gossip_port: u16,
+    /// Settings of HAProxy.
+    pub haproxy: HaproxyConfig,
+    /// Publishes the state of the previous agent's proxy to the [`FallbackPlane`].
+    pub predecessor_tx: watch::Sender<Predecessor>,
+    /// Cancelled when the new data planes serve.
+    pub ready: CancellationToken,
+}
+
+impl Takeover {
+    /// Runs the takeover steps in the module documentation. `predecessor` finds the built-in proxy
+    /// of an earlier agent.
+    pub async fn run(mut self, predecessor: impl Future<Output = Predecessor>) -> Option<()> {
+        wait_for_routing(&mut self.planes.views_rx).await?;
+        let view = self.planes.views_rx.borrow().clone();
+        let is_builtin_alone = self.kind.builtin_ports() == BuiltinPorts::All;
+        if !is_builtin_alone {
+            self.predecessor_tx.send_replace(predecessor.await);
+            // Ignore a failure for now: the proxy process may still have the privilege that the
+            // agent lacks.
+            let _ = self.detach_programs();
+        }
+        let needs_numbers = !(is_builtin_alone && view.host.can_steer);
+        if needs_numbers {
+            self.retire_haproxy();
+        }
+        self.planes.ports_released.cancel();
+
+        let (reports, first) = (&self.planes.reports, view.routes.number);
+        let is_settled = |_: &str, report: &Report| {
+            let is_absent = report
+                .served
+                .as_ref()
+                .is_some_and(|served| served.is_absent);
+            report.serves(first) || is_absent || report.error.is_some()
+        };
+        // Continue after a timeout too, since the agent itself works.
+        let _ = timeout(FIRST_ROUTES_TIMEOUT, reports.wait_for_all(is_settled)).await;
+        if !needs_numbers {
+            self.retire_haproxy();
+        }
+        self.ready.cancel();
+
+        // The BPF programs bind no port, so they could serve until the proxy had opened all ports.
+        let ((), ended) = tokio::join!(self.retire_programs(), self.hand_over_kept_ports(first));
+        ended
+    }
+
+    /// Detaches the BPF programs that this agent does not drive, and reports a problem for as long as that fails.
+    async fn retire_programs(&self) {
+        let mut reporter = Reporter::default();
+        while let Err(problem) = self.detach_programs() {
+            reporter.set([problem]);
+            sleep(DETACH_INTERVAL).await;
+        }
+    }
+
+    /// Removes each temporarily kept port from the built-in proxy once the other data plane serves
+    /// it, with these routes or newer ones.
+    ///
+    /// There is no timeout, so a failing HAProxy, an Envoy that has not started, or another process
+    /// on the port causes no outage.
+    async fn hand_over_kept_ports(&self, routes: u64) -> Option<()> {
+        let Predecessor::Running(mut lent) = self.predecessor_tx.borrow().clone() else {
+            return Some(());
+        };
+        let mut reports_rx = self.planes.reports.subscribe();
+        while !lent.is_empty() {
+            let served = self.planes.reports.served();
+            let is_served = |port: &u16| {
+                served.routes >= routes && !served.missing_ports.contains(&(Protocol::Tcp, *port))
+            };
+            if !lent.keys().any(is_served) {
+                reports_rx.changed().await.ok()?;
+                continue;
+            }
+            sleep(OVERLAP).await;
+            lent.retain(|port, _| !is_served(port));
+            self.predecessor_tx
+                .send_replace(Predecessor::Running(lent.clone()));
+        }
+        Some(())
+    }
+
+    fn detach_programs(&self) -> Result<(), Problem> {
+        #[cfg(target_os = "linux")]
+        if self.kind != DataPlaneKind::Kernel || !crate::kernel::can_detach() {
+            crate::kernel::try_detach(self.gossip_port)?;
+            crate::kernel::hidden_programs_warning(self.gossip_port).map_or(Ok(()), Err)?;
+        }
+        Ok(())
+    }
+
+    fn retire_haproxy(&self) {
+        // With no data plane configured, leave HAProxy running, as `haproxy-api` may control it.
+        #[cfg(target_os = "linux")]
+        if let Some(bind) = self.bind {
+            let is_used = self.kind == DataPlaneKind::Haproxy;
+            tokio::task::block_in_place(|| {
+                leftover_haproxy::stop_leftovers(&self.haproxy, is_used, bind);
+            });
+        }
+    }
+}

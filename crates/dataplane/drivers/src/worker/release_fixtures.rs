@@ -1,0 +1,110 @@
+//! Recorded messages of released versions, from `tests/vectors/worker`, and tests that both sides understand each
+//! other.
+
+use std::mem::discriminant;
+
+use serde::Deserialize;
+use serde_json::Value;
+use sys::release_fixtures;
+
+use super::{
+    Settings,
+    driver::worker_hello,
+    messages::{FromWorker, ToWorker},
+};
+
+/// Messages of a released version.
+pub(super) struct Version {
+    pub(super) name: String,
+    /// Messages of its proxy to the next agent; the last one hands over the ports.
+    pub(super) from_proxy: Vec<Value>,
+    /// Number of sockets that follow.
+    pub(super) sockets: usize,
+    /// Messages of its agent to a proxy of another version.
+    to_proxy: Vec<Value>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Line {
+    FromProxy(Value),
+    Sockets(usize),
+    ToProxy(Value),
+}
+
+pub(super) fn versions() -> Vec<Version> {
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/vectors/worker");
+    let files = std::fs::read_dir(directory).unwrap();
+    let files = files.map(|file| file.unwrap().path());
+    let files = files.filter(|path| path.extension().is_some_and(|kind| kind == "jsonl"));
+    let versions = files.map(|path| {
+        let mut version = Version {
+            name: path.file_stem().unwrap().to_string_lossy().into_owned(),
+            from_proxy: Vec::new(),
+            sockets: 0,
+            to_proxy: Vec::new(),
+        };
+        for line in std::fs::read_to_string(&path).unwrap().lines() {
+            match sys::json::decode(line).unwrap() {
+                Line::FromProxy(message) => version.from_proxy.push(message),
+                Line::Sockets(count) => version.sockets = count,
+                Line::ToProxy(message) => version.to_proxy.push(message),
+            }
+        }
+        version
+    });
+    versions.collect()
+}
+
+fn has_same_type(recorded: &Value, ours: &Value) -> bool {
+    recorded.is_null() || ours.is_null() || discriminant(recorded) == discriminant(ours)
+}
+
+#[test]
+fn messages_keep_every_field_that_released_versions_require() {
+    let settings = Settings {
+        bind: [192, 168, 168, 168].into(),
+        gossip_port: 7946,
+        log_level: "INFO".to_owned(),
+        log_format: sys::log::log_format::LogFormat::Text,
+        threads: None,
+        open_files: 1024,
+        can_steer: true,
+        can_detach: true,
+        follows_exclusions: true,
+        options: proxy::builtin::Options::default(),
+    };
+    let versions = versions();
+    assert!(versions.len() >= 2);
+    for version in versions {
+        for recorded in &version.from_proxy {
+            let ours = match serde_json::from_value(recorded.clone()).unwrap() {
+                FromWorker::Hello(_) => FromWorker::Hello(worker_hello(&settings)),
+                message => message,
+            };
+            let ours = serde_json::to_value(ours).unwrap();
+            let fields = release_fixtures::lost_paths(recorded, &ours, has_same_type);
+            assert_eq!(fields, [""; 0], "{}", version.name);
+        }
+    }
+}
+
+/// Uses the cluster recordings, which have projects, tunnels and sticky routes, unlike those in
+/// `tests/vectors/worker`.
+#[test]
+fn handover_and_status_of_a_host_in_a_cluster_survive() {
+    release_fixtures::assert_messages_survive::<FromWorker>(release_fixtures::lines("proxy.jsonl"));
+}
+
+#[test]
+fn commands_of_released_agents_are_understood() {
+    for version in versions() {
+        let commands = version.to_proxy.into_iter();
+        let commands: Vec<ToWorker> = commands
+            .map(|command| serde_json::from_value(command).unwrap())
+            .collect();
+        let knows = |kind: fn(&ToWorker) -> bool| commands.iter().any(kind);
+        assert!(knows(|command| matches!(command, ToWorker::HandOver)));
+        assert!(knows(|command| matches!(command, ToWorker::Stop)));
+    }
+}

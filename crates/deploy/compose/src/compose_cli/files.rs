@@ -1,0 +1,307 @@
+//! Finds a project's Compose files as Compose does, and chooses the path of the override file.
+
+use std::{
+    env, fs, io,
+    os::unix::fs::MetadataExt as _,
+    path::{Component, Path, PathBuf},
+};
+
+use problem::{Error, Problem};
+use sys::files::{
+    draft::{DEFAULT_MODE, Draft},
+    user_file,
+};
+
+use crate::{
+    compose_cli::variables::Variables,
+    files::names::{MAIN_NAMES, OVERRIDE_NAMES},
+    plan::Placement,
+};
+
+const DEFAULT_OVERRIDE_NAME: &str = "compose.override.yaml";
+/// Name prefix of an override file that Compose does not read by default.
+const ALTERNATE_OVERRIDE_PREFIX: &str = "compose.sidecar";
+const FILE_BYTES_MAX: u64 = 16 << 20;
+
+#[derive(Debug)]
+pub struct ComposeFiles {
+    /// The user's Compose files, without sidecar's override file. Never empty.
+    pub user_files: Vec<PathBuf>,
+    pub selection: FileSelection,
+    pub directory: PathBuf,
+    /// The file with the project's variables, if it exists.
+    pub variables: Option<PathBuf>,
+    /// As given with `--env-file`.
+    env_files: Vec<PathBuf>,
+    has_forwarded_variables: bool,
+}
+
+/// How the user selects the Compose files.
+#[derive(Debug, PartialEq, Eq)]
+pub enum FileSelection {
+    DefaultNames,
+    Flags,
+    /// `COMPOSE_FILE`, with all its files.
+    Variable(Vec<PathBuf>),
+}
+
+/// The override file that sidecar writes.
+#[derive(Debug)]
+pub struct OverrideFile {
+    pub path: PathBuf,
+    /// The placement in the existing file, or `None` if there is no file yet.
+    pub previous: Option<Placement>,
+}
+
+impl ComposeFiles {
+    /// Whether one of the user's files has the top-level key `name`.
+    pub(crate) fn sets_project_name(&self) -> bool {
+        let mut texts = self
+            .user_files
+            .iter()
+            .filter_map(|path| fs::read_to_string(path).ok());
+        texts.any(|text| text.lines().any(|line| line.starts_with("name:")))
+    }
+
+    pub fn find(flagged: &[PathBuf], variables: &Variables) -> Result<Self, Error> {
+        let (mut of_user, selection) = match compose_file_variable(variables) {
+            _ if !flagged.is_empty() => (flagged.to_vec(), FileSelection::Flags),
+            Some(listed) => (listed.clone(), FileSelection::Variable(listed)),
+            None => (
+                by_default_names().unwrap_or_default(),
+                FileSelection::DefaultNames,
+            ),
+        };
+        of_user.retain(|path| !is_sidecar_override(path));
+        let Some(directory) = of_user.first().and_then(|first| first.parent()) else {
+            return Err(Error::usage(
+                "no compose.yaml in this directory or its parents; pass its path with --file",
+            ));
+        };
+        let env_files = variables.env_files.clone();
+        let has_forwarded_variables = !variables.forwarded.is_empty();
+        let variables = env_files
+            .last()
+            .cloned()
+            .unwrap_or_else(|| directory.join(".env"));
+        Ok(Self {
+            directory: directory.to_owned(),
+            variables: variables.exists().then_some(variables),
+            has_forwarded_variables,
+            env_files,
+            user_files: of_user,
+            selection,
+        })
+    }
+
+    /// Returns the override file of a project: the existing one, or else the first free name.
+    pub fn override_of(&self, project: &str) -> Result<OverrideFile, Error> {
+        let names = [
+            DEFAULT_OVERRIDE_NAME.to_owned(),
+            format!("{ALTERNATE_OVERRIDE_PREFIX}.yaml"),
+            format!("{ALTERNATE_OVERRIDE_PREFIX}-{project}.yaml"),
+        ];
+        let paths = names.map(|name| self.directory.join(name));
+        for path in &paths {
+            if let Some(placement) =
+                placement_in(path).filter(|placement| placement.project == project)
+            {
+                return Ok(OverrideFile {
+                    path: path.clone(),
+                    previous: Some(placement),
+                });
+            }
+        }
+        // Compose reads one override file by default, so ours would hide that of the user.
+        let usable = if self.has_only_main_file() {
+            &paths[..]
+        } else {
+            &paths[1..]
+        };
+        match usable.iter().find(|path| path.symlink_metadata().is_err()) {
+            Some(path) => Ok(OverrideFile {
+                path: path.clone(),
+                previous: None,
+            }),
+            None => Err(Error::msg(format!(
+                "cannot write the override file for the project {project}: {} already exists; \
+                 rename that file",
+                paths[2].display()
+            ))),
+        }
+    }
+
+    /// The directory of the first file, as Compose spells it: from `PWD`, with its symbolic links.
+    pub fn absolute_directory(&self) -> PathBuf {
+        let current = env::current_dir().unwrap_or_default();
+        let of_shell = env::var_os("PWD").map(PathBuf::from).filter(|path| {
+            path.is_absolute() && path.canonicalize().is_ok_and(|real| real == current)
+        });
+        let mut absolute = of_shell.unwrap_or(current);
+        for part in self.directory.components() {
+            match part {
+                Component::CurDir => {}
+                Component::ParentDir => drop(absolute.pop()),
+                _ => absolute.push(part),
+            }
+        }
+        absolute
+    }
+
+    /// The files that a command has to name with `-f`.
+    pub fn explicit_files(&self) -> &[PathBuf] {
+        if self.selection == FileSelection::Flags {
+            &self.user_files
+        } else {
+            &[]
+        }
+    }
+
+    /// The names of the Compose files and env files, which are the same in each release directory.
+    pub fn names(&self) -> Vec<String> {
+        let env_files = self.env_files.iter().filter(|path| !path.ends_with(".env"));
+        let names = self
+            .user_files
+            .iter()
+            .chain(env_files)
+            .filter_map(|path| path.file_name());
+        names
+            .map(|name| name.to_string_lossy().into_owned())
+            .collect()
+    }
+
+    /// Returns the user's files, followed by `last`.
+    pub fn with(&self, last: &Path) -> Vec<PathBuf> {
+        [&self.user_files[..], &[last.to_owned()]].concat()
+    }
+
+    /// Whether `COMPOSE_FILE` names this file.
+    pub fn is_listed(&self, target: &OverrideFile) -> bool {
+        let is_target = |path: &PathBuf| path.file_name() == target.path.file_name();
+        matches!(&self.selection, FileSelection::Variable(listed) if listed.iter().any(is_target))
+    }
+
+    /// Whether the user has an override file that Compose finds by default. Compose reads only one such file.
+    pub fn has_default_override(&self) -> bool {
+        self.selection == FileSelection::DefaultNames && self.user_files.len() > 1
+    }
+
+    /// Whether Compose needs `-f` to read this file, judging by its name and location.
+    pub fn needs_flag(&self, target: &OverrideFile) -> bool {
+        match self.selection {
+            FileSelection::DefaultNames => {
+                self.has_default_override() || !Self::is_default_name(&target.path)
+            }
+            FileSelection::Flags => true,
+            FileSelection::Variable(_) => !self.is_listed(target),
+        }
+    }
+
+    /// Whether `docker compose` without flags reads this file.
+    pub fn is_read_by_default(&self, target: &OverrideFile) -> bool {
+        !self.needs_flag(target)
+            || (Self::is_default_name(&target.path) && self.has_only_main_file())
+    }
+
+    /// Returns a warning if Compose finds the file of another project in place of this one, as after a change of the name.
+    pub fn shadowed_override_warning(&self, target: &OverrideFile) -> Option<Problem> {
+        if self.selection != FileSelection::DefaultNames || Self::is_default_name(&target.path) {
+            return None;
+        }
+        let other = placement_in(&self.directory.join(DEFAULT_OVERRIDE_NAME))?.project;
+        let path = target.path.display();
+        let what = format!("Compose reads {DEFAULT_OVERRIDE_NAME} by default, and not {path}");
+        let problem = Problem::warning("compose", what)
+            .because(format!(
+                "{DEFAULT_OVERRIDE_NAME} was written for the project {other}"
+            ))
+            .fix("if you renamed the project, delete both files and run this command again");
+        Some(problem)
+    }
+
+    pub(crate) fn is_default_name(path: &Path) -> bool {
+        path.ends_with(DEFAULT_OVERRIDE_NAME)
+    }
+
+    fn has_only_main_file(&self) -> bool {
+        let is_main = |path: &PathBuf| MAIN_NAMES.iter().any(|name| path.ends_with(name));
+        let mut overrides = OVERRIDE_NAMES.iter().map(|name| self.directory.join(name));
+        matches!(&self.user_files[..], [only] if is_main(only))
+            && !matches!(self.selection, FileSelection::Variable(_))
+            && overrides.all(|path| !path.exists() || is_sidecar_override(&path))
+    }
+}
+
+/// The temporary name under which a process writes the new override file.
+pub(crate) fn draft_name(process: &str) -> String {
+    format!(".{ALTERNATE_OVERRIDE_PREFIX}-{process}.yaml")
+}
+
+impl OverrideFile {
+    /// Writes `text` under a temporary name. Its labels may contain variable values, so it gets the
+    /// env file's owner and mode, or is private if variables were forwarded from a shell.
+    pub fn draft(&self, text: &str, files: &ComposeFiles) -> Result<Draft, Error> {
+        let name = draft_name(&std::process::id().to_string());
+        let write = || -> io::Result<Draft> {
+            let model = fs::metadata(files.variables.as_ref().unwrap_or(&files.user_files[0]))?;
+            let mode = if files.has_forwarded_variables {
+                0o600
+            } else {
+                model.mode() & DEFAULT_MODE
+            };
+            let mut draft = Draft::create(self.path.with_file_name(name), mode)?;
+            // Ignore failure: only root can change the owner, and only root needs to.
+            let _ = draft.copy_owner(&model);
+            draft.write(text.as_bytes())?;
+            Ok(draft)
+        };
+        write().map_err(|error| file_error("write", &self.path, &error))
+    }
+
+    pub fn replace_with(&self, draft: Draft) -> Result<(), Error> {
+        let outcome = draft.persist(&self.path);
+        outcome.map_err(|error| file_error("write", &self.path, &error))
+    }
+
+    pub fn remove(&self) -> Result<(), Error> {
+        fs::remove_file(&self.path).map_err(|error| file_error("remove", &self.path, &error))
+    }
+}
+
+fn file_error(verb: &str, path: &Path, error: &io::Error) -> Error {
+    Error::msg(format!("cannot {verb} {}: {error}", path.display()))
+}
+
+fn placement_in(path: &Path) -> Option<Placement> {
+    Placement::from_override_file(&user_file::read(path, FILE_BYTES_MAX).ok()?)
+}
+
+/// Whether a file is sidecar's override file, or will be: `COMPOSE_FILE` may name it before it
+/// exists.
+fn is_sidecar_override(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    placement_in(path).is_some() || (name.starts_with(ALTERNATE_OVERRIDE_PREFIX) && !path.exists())
+}
+
+/// Searches the working directory, and then those above it.
+fn by_default_names() -> Option<Vec<PathBuf>> {
+    let current = env::current_dir().ok()?;
+    let mut directories = [Path::new("")]
+        .into_iter()
+        .chain(current.ancestors().skip(1));
+    directories.find_map(|directory| {
+        let first = |names: [&str; 4]| {
+            let mut paths = names.into_iter().map(|name| directory.join(name));
+            paths.find(|path| path.exists() && !is_sidecar_override(path))
+        };
+        let main = first(MAIN_NAMES)?;
+        Some([main].into_iter().chain(first(OVERRIDE_NAMES)).collect())
+    })
+}
+
+fn compose_file_variable(variables: &Variables) -> Option<Vec<PathBuf>> {
+    let [listed, separator] = Variables::FILE_SELECTORS.map(|name| variables.get(name));
+    let listed = listed?;
+    let paths = listed.split(separator.as_deref().unwrap_or(":"));
+    Some(paths.map(PathBuf::from).collect())
+}

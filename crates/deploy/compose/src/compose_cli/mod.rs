@@ -1,0 +1,373 @@
+//! Runs Compose, which finds the Docker daemon and the project just as it does for the user's own
+//! commands.
+
+pub mod files;
+mod installation;
+pub mod output_cache;
+pub(crate) mod process;
+pub mod variables;
+
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    env,
+    path::{Path, PathBuf},
+    rc::Rc,
+};
+
+use discovery::docker::project::STAND_IN;
+use problem::{Error, Problem};
+use serde::Serialize;
+use serde_json::Value;
+use sys::subprocess::shell_words;
+
+pub use self::{
+    files::{ComposeFiles, FileSelection, OverrideFile},
+    output_cache::OutputCache,
+    variables::Variables,
+};
+use self::{
+    output_cache::{CacheKey, CacheTopic, CachedOutput, file_fingerprint},
+    process::{CommandLine, run, within_timeout},
+};
+use crate::{errors::command_error, files::Environment, project::Project};
+
+/// First version of Compose that knows `!override`.
+const COMPOSE_MIN: [u32; 3] = [2, 24, 4];
+/// First version that leaves `depends_on` out of the hash of a service.
+const HASH_WITHOUT_DEPENDENCIES: [u32; 3] = [2, 29, 3];
+
+/// Compose, with the user's flags.
+#[derive(Debug)]
+pub struct Compose {
+    line: CommandLine,
+    env_files: Vec<PathBuf>,
+    answers: Rc<RefCell<OutputCache>>,
+    /// Fingerprints of the Compose binaries, or `None` if their location is unknown.
+    installation: Option<Vec<String>>,
+    /// Fingerprints of all files from which Compose reads the project. Only `sidecar up` knows
+    /// these, so other commands do not cache such queries.
+    pub(crate) inputs: Option<Vec<String>>,
+    /// The `--profile` flags of the commands that the user is advised to run.
+    pub profiles: BTreeSet<String>,
+    /// Whether `--no-deps` gives a container another hash than a plain `up` expects. Such a version also recreates all
+    /// dependents of a recreated service.
+    pub hashes_dependencies: bool,
+}
+
+impl Compose {
+    pub async fn find(
+        project: Option<&str>,
+        env_files: &[PathBuf],
+        environment: &Environment,
+        answers: Rc<RefCell<OutputCache>>,
+    ) -> Result<Self, Error> {
+        let mut cause = "neither `docker compose` nor `docker-compose` could be run".to_owned();
+        let mut compose = Self {
+            line: CommandLine::default(),
+            env_files: env_files.to_vec(),
+            answers,
+            installation: installation::binary_fingerprints(),
+            inputs: None,
+            profiles: BTreeSet::new(),
+            hashes_dependencies: false,
+        };
+        for program in [&["docker", "compose"][..], &["docker-compose"]] {
+            let line = CommandLine::new(program).with(["version", "--short"]);
+            let question = compose.binary_cache_key(CacheTopic::Version, &line.args);
+            let Ok(version) = compose.output(Some(question), &line, &[]).await else {
+                continue;
+            };
+            let numbers = version
+                .split(|char: char| !char.is_ascii_digit())
+                .filter_map(|part| part.parse::<u32>().ok());
+            // Some distributions report `dev`.
+            let is_before =
+                |other: [u32; 3]| numbers.clone().next().is_some() && numbers.clone().lt(other);
+            if is_before(COMPOSE_MIN) {
+                cause = format!("`{}` has version {}", program.join(" "), version.trim());
+                continue;
+            }
+            compose.hashes_dependencies = is_before(HASH_WITHOUT_DEPENDENCIES);
+            compose.line = CommandLine::new(program)
+                .with(project.into_iter().flat_map(|name| ["-p", name]))
+                .with(flags("--env-file", env_files));
+            compose.line.environment.clone_from(environment);
+            return Ok(compose);
+        }
+        let version = COMPOSE_MIN.map(|number| number.to_string()).join(".");
+        let what = format!("this command needs Compose {version} or later");
+        let problem = Problem::failed("compose", what);
+        Err(Error::from(
+            problem
+                .because(cause)
+                .fix("install Docker's package docker-compose-plugin"),
+        ))
+    }
+
+    /// Reads the project, with the services of all profiles.
+    pub async fn read(&self, files: &[PathBuf]) -> Result<Project, Error> {
+        let project = self
+            .config(files, self.project_cache_key("read", files, ""))
+            .await;
+        let mut project =
+            project.map_err(|cause| command_error("Compose cannot read the project", &cause))?;
+        if let Some(directory) = files.first().and_then(|first| first.parent()) {
+            project.mark_source_mounts(directory);
+        }
+        Ok(project)
+    }
+
+    /// Returns the variables that Compose has for a project in this directory. Only the `wanted` ones are certain to be right.
+    pub async fn variables(&self, directory: &Path, wanted: &[&str]) -> Variables {
+        let mut variables = Variables {
+            env_files: self.env_files.clone(),
+            forwarded: self.line.environment.clone(),
+            of_compose: None,
+        };
+        let files = variables.files(directory);
+        if !variables.may_have_any(wanted, &files) {
+            return variables;
+        }
+
+        // Compose gets an empty project, since `COMPOSE_FILE` may name an override file that does not exist yet.
+        let empty = br#"{"name": "empty", "services": {}}"#;
+        let directory = format!(
+            "--project-directory={}",
+            Path::new(".").join(directory).display()
+        );
+        let line = self
+            .with(&["-".into()])
+            .with([&directory, "config", "--environment"]);
+        let question = self.files_cache_key(&line.args, &files);
+        variables.of_compose = self.output(Some(question), &line, empty).await.ok();
+        variables
+    }
+
+    /// Returns the services that `up` starts by itself, and those that it starts with these profiles.
+    pub async fn active_services(
+        &self,
+        project: &Project,
+        files: &ComposeFiles,
+        profiles: &BTreeSet<String>,
+    ) -> BTreeSet<String> {
+        let (mut profiles, mut active) = (profiles.clone(), BTreeSet::new());
+        if project
+            .services
+            .values()
+            .all(|service| service.profiles.is_empty())
+        {
+            return project.services.keys().cloned().collect();
+        }
+        let line = self.with(&files.user_files).with(["config", "--services"]);
+        let question = self.project_cache_key("active", &files.user_files, "");
+        if let Ok(listed) = self.output(question, &line, &[]).await {
+            active.extend(listed.lines().map(str::to_owned));
+        } else {
+            // A service requires one of an inactive profile, which only the override file makes valid.
+            const NAME: &str = "COMPOSE_PROFILES";
+            let variables = self.variables(&files.directory, &[NAME]).await;
+            let listed = variables.get(NAME).unwrap_or_default();
+            profiles.extend(listed.split(',').map(|profile| profile.trim().to_owned()));
+        }
+        for (name, service) in &project.services {
+            let mut own = service.profiles.iter();
+            if profiles.contains("*") || own.any(|profile| profiles.contains(profile)) {
+                active.insert(name.clone());
+            }
+        }
+        active
+    }
+
+    /// Reads the project with the override file `draft`, whose content is `text`. Also detects a
+    /// Compose of unknown version that ignores `!override`.
+    pub async fn validate(
+        &self,
+        files: &ComposeFiles,
+        draft: &Path,
+        text: &str,
+    ) -> Result<Project, Error> {
+        let fail = |cause: &str| {
+            command_error(
+                "Compose rejected sidecar's override file, so nothing was changed",
+                cause,
+            )
+        };
+        let question = self.project_cache_key("validate", &files.user_files, text);
+        let validated = self.config(&files.with(draft), question).await;
+        let validated = validated.map_err(|cause| fail(&cause))?;
+        let mut stand_ins = validated
+            .services
+            .values()
+            .filter(|service| service.label(STAND_IN).is_some());
+        match stand_ins.all(|stand_in| {
+            stand_in.volumes.len() == 1 && stand_in.environment == stand_in.nginx_proxy_variables()
+        }) {
+            true => Ok(validated),
+            false => Err(fail(
+                "this version of Compose ignores `!override`; install a newer version",
+            )),
+        }
+    }
+
+    /// Returns each service's config hash. Compose is fed its own `config` output, since version
+    /// 2.40 would otherwise leave out `env_file`.
+    pub async fn hashes(&self, validated: &Project) -> Result<BTreeMap<String, String>, Error> {
+        let line = self.with(&["-".into()]).with([
+            "--profile=*",
+            "config",
+            "--no-consistency",
+            "--hash=*",
+        ]);
+        let question = self.binary_cache_key(
+            CacheTopic::Hashes,
+            &(&validated.name, hashed_settings(validated)),
+        );
+        let listed = self
+            .output(Some(question), &line, validated.document.as_bytes())
+            .await;
+        let listed = listed.map_err(|cause| {
+            command_error(
+                "cannot tell which containers `docker compose up` will recreate",
+                &cause,
+            )
+        })?;
+        let pairs = listed.lines().filter_map(|line| line.split_once(' '));
+        Ok(pairs
+            .map(|(name, hash)| (name.to_owned(), hash.to_owned()))
+            .collect())
+    }
+
+    async fn config(
+        &self,
+        files: &[PathBuf],
+        question: Option<CacheKey>,
+    ) -> Result<Project, String> {
+        let answer = self.run_cached(question, self.run_config(files)).await?;
+        let mut project = Project::parse(&answer.output)?;
+        project.unset_variables = variables::unset_in(&answer.messages);
+        Ok(project)
+    }
+
+    async fn run_config(&self, files: &[PathBuf]) -> Result<CachedOutput, String> {
+        let line = self
+            .with(files)
+            .with(["--profile=*", "config", "--format=json"]);
+        let output = match within_timeout(line.command(), &[]).await {
+            Ok(output) => output,
+            Err(cause) => {
+                // Profiles may exclude each other. Then the project has to be valid only with the active ones.
+                let active = self.with(files).with(["config", "--quiet"]);
+                run(&active, &[]).await.map_err(|_| cause)?;
+                within_timeout(line.with(["--no-consistency"]).command(), &[]).await?
+            }
+        };
+        Ok(CachedOutput {
+            output: String::from_utf8_lossy(&output.stdout).into_owned(),
+            messages: String::from_utf8_lossy(&output.stderr).into_owned(),
+        })
+    }
+
+    async fn output(
+        &self,
+        question: Option<CacheKey>,
+        line: &CommandLine,
+        input: &[u8],
+    ) -> Result<String, String> {
+        let run = async { run(line, input).await.map(CachedOutput::from) };
+        Ok(self.run_cached(question, run).await?.output)
+    }
+
+    /// Runs Compose, unless its output is cached. Failures are never cached.
+    async fn run_cached(
+        &self,
+        question: Option<CacheKey>,
+        run: impl Future<Output = Result<CachedOutput, String>>,
+    ) -> Result<CachedOutput, String> {
+        let Some(question) = question else {
+            return run.await;
+        };
+        let known = self.answers.borrow().get(&question);
+        let answer = match known {
+            Some(answer) => answer,
+            None => run.await?,
+        };
+        self.answers.borrow_mut().insert(question, answer.clone());
+        Ok(answer)
+    }
+
+    /// Returns the cache key for a query that depends on no project file.
+    fn binary_cache_key(&self, topic: CacheTopic, input: &impl Serialize) -> CacheKey {
+        CacheKey::new(
+            &(topic, &self.installation, input),
+            self.installation.is_some().then_some(topic),
+        )
+    }
+
+    fn files_cache_key(&self, input: &impl Serialize, files: &[PathBuf]) -> CacheKey {
+        let stamps = Vec::from_iter(files.iter().map(|file| file_fingerprint(file)));
+        let directory = env::current_dir().unwrap_or_default().display().to_string();
+        CacheKey::new(
+            &(
+                input,
+                directory,
+                &self.line.args,
+                &self.line.environment,
+                stamps,
+            ),
+            None,
+        )
+    }
+
+    /// Returns the cache key for a query about the project. It ignores the override file's
+    /// comments, which change with each placement but do not affect Compose.
+    fn project_cache_key(
+        &self,
+        kind: &str,
+        files: &[PathBuf],
+        override_text: &str,
+    ) -> Option<CacheKey> {
+        let settings = Vec::from_iter(override_text.lines().filter(|line| !line.starts_with('#')));
+        Some(self.files_cache_key(&(kind, self.inputs.as_ref()?, settings), files))
+    }
+
+    /// Returns the Compose command prefix to show to the user.
+    pub fn command_line(&self, files: &[PathBuf]) -> String {
+        let profiles = self
+            .profiles
+            .iter()
+            .map(|profile| format!("--profile={profile}"));
+        shell_words::join(&self.with(files).with(profiles).args)
+    }
+
+    /// Like [`Compose::command_line`], but for a `sidecar` subcommand, which takes the same flags.
+    pub fn sidecar_command_line(&self, command: &str, files: &[PathBuf]) -> String {
+        let line = self.command_line(files);
+        let flags = line.find(" -").map_or("", |start| &line[start..]);
+        format!("sidecar {command}{flags}")
+    }
+
+    /// Returns the Compose command line with a `-f` flag for each file.
+    pub fn with(&self, files: &[PathBuf]) -> CommandLine {
+        self.line.clone().with(flags("-f", files))
+    }
+}
+
+/// Returns the services' settings without `build`, which is not part of the hash and points to a
+/// scratch directory during preflight checks.
+fn hashed_settings(project: &Project) -> Value {
+    let mut document: Value = sys::json::decode(&project.document).unwrap_or_default();
+    let mut services = document["services"].take();
+    for (_, service) in services.as_object_mut().into_iter().flatten() {
+        if let Some(settings) = service.as_object_mut() {
+            settings.remove("build");
+        }
+    }
+    services
+}
+
+fn flags(flag: &str, paths: &[PathBuf]) -> impl Iterator<Item = String> {
+    paths
+        .iter()
+        .flat_map(move |path| [flag.to_owned(), path.display().to_string()])
+}

@@ -1,0 +1,174 @@
+//! A cache of Compose's output. Starting Compose takes a fifth of a second, and the stages of
+//! `sidecar up` repeat the same queries.
+//!
+//! A query's key is a checksum of everything that its output depends on, so the cache needs no
+//! invalidation.
+
+use std::{collections::BTreeMap, fmt, os::unix::fs::MetadataExt as _, path::Path};
+
+use data_encoding::HEXLOWER;
+use ring::digest::{SHA256, digest};
+use serde::{Deserialize, Serialize};
+
+/// Cache capacity. When it is reached, all but the latest entry of each topic are evicted. A stage
+/// adds at most five entries.
+const CACHE_ENTRIES_MAX: usize = 64;
+
+/// Cached Compose output. It can contain the project's secrets, so most entries stay in memory
+/// only.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct OutputCache {
+    by_question: BTreeMap<String, CachedOutput>,
+    /// The key of the latest query on each topic.
+    latest: BTreeMap<CacheTopic, String>,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct CachedOutput {
+    pub(super) output: String,
+    pub(super) messages: String,
+}
+
+/// The kinds of cached output that a host stores on disk for its next deploy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum CacheTopic {
+    Version,
+    Hashes,
+}
+
+pub(super) struct CacheKey {
+    checksum: String,
+    topic: Option<CacheTopic>,
+}
+
+impl fmt::Debug for OutputCache {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.by_question.keys()).finish()
+    }
+}
+
+impl From<String> for CachedOutput {
+    fn from(output: String) -> Self {
+        Self {
+            output,
+            ..Self::default()
+        }
+    }
+}
+
+impl CacheKey {
+    /// Builds a cache key. `inputs` must include everything that the output depends on.
+    pub(super) fn new(inputs: &impl Serialize, topic: Option<CacheTopic>) -> Self {
+        let checksum = digest(&SHA256, &sys::json::encode(inputs));
+        Self {
+            checksum: HEXLOWER.encode(checksum.as_ref()),
+            topic,
+        }
+    }
+}
+
+impl OutputCache {
+    pub(super) fn get(&self, question: &CacheKey) -> Option<CachedOutput> {
+        self.by_question.get(&question.checksum).cloned()
+    }
+
+    pub(super) fn insert(&mut self, CacheKey { checksum, topic }: CacheKey, answer: CachedOutput) {
+        if self.by_question.len() >= CACHE_ENTRIES_MAX {
+            let latest = &self.latest;
+            self.by_question
+                .retain(|known, _| latest.values().any(|kept| kept == known));
+        }
+        self.latest
+            .extend(topic.map(|topic| (topic, checksum.clone())));
+        self.by_question.insert(checksum, answer);
+    }
+
+    /// Returns the entries to store for the next deploy, by key.
+    pub fn to_stored(&self) -> BTreeMap<String, String> {
+        let stored = self.latest.values().filter_map(|checksum| {
+            Some((
+                checksum.clone(),
+                self.by_question.get(checksum)?.output.clone(),
+            ))
+        });
+        stored.collect()
+    }
+
+    pub(crate) fn add_stored(&mut self, stored: &BTreeMap<String, String>) {
+        let answers = stored
+            .iter()
+            .map(|(checksum, output)| (checksum.clone(), output.clone().into()));
+        self.by_question.extend(answers);
+    }
+}
+
+/// Returns a fingerprint that changes whenever the file is written or replaced, following symlinks.
+/// `None` if the file does not exist.
+pub(crate) fn file_fingerprint(path: &Path) -> Option<String> {
+    let file = path.metadata().ok()?;
+    Some(format!(
+        "{} {} {} {}.{}",
+        path.display(),
+        file.ino(),
+        file.len(),
+        file.ctime(),
+        file.ctime_nsec()
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn output(answers: &OutputCache, inputs: &str) -> Option<String> {
+        answers
+            .get(&CacheKey::new(&inputs, None))
+            .map(|answer| answer.output)
+    }
+
+    #[test]
+    fn only_the_latest_answer_on_a_topic_is_stored() {
+        let mut answers = OutputCache::default();
+        for (inputs, topic) in [
+            ("old", Some(CacheTopic::Hashes)),
+            ("new", Some(CacheTopic::Hashes)),
+            ("secret", None),
+        ] {
+            answers.insert(CacheKey::new(&inputs, topic), inputs.to_uppercase().into());
+        }
+        assert_eq!(output(&answers, "secret").as_deref(), Some("SECRET"));
+
+        let mut next = OutputCache::default();
+        next.add_stored(&answers.to_stored());
+        let known = ["old", "new", "secret"].map(|inputs| output(&next, inputs));
+        assert_eq!(known, [None, Some("NEW".to_owned()), None]);
+    }
+
+    #[test]
+    fn number_of_answers_is_bounded() {
+        let mut answers = OutputCache::default();
+        answers.insert(
+            CacheKey::new(&"version", Some(CacheTopic::Version)),
+            "2.40".to_owned().into(),
+        );
+        for number in 0..10 * CACHE_ENTRIES_MAX {
+            answers.insert(CacheKey::new(&number, None), CachedOutput::default());
+        }
+        assert!(answers.by_question.len() <= CACHE_ENTRIES_MAX);
+        assert_eq!(output(&answers, "version").as_deref(), Some("2.40"));
+    }
+
+    #[test]
+    fn stamp_follows_a_link_to_another_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let [old, new, link] = ["old", "new", "link"].map(|name| directory.path().join(name));
+        assert_eq!(file_fingerprint(&link), None);
+        let stamps = [old, new].map(|file| {
+            std::fs::write(&file, "same").unwrap();
+            let _ = std::fs::remove_file(&link);
+            std::os::unix::fs::symlink(&file, &link).unwrap();
+            file_fingerprint(&link).unwrap()
+        });
+        assert_ne!(stamps[0], stamps[1]);
+    }
+}

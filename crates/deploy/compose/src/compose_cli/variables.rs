@@ -1,0 +1,120 @@
+//! The variables that configure Compose itself, such as `COMPOSE_FILE`.
+
+use std::{
+    collections::BTreeSet,
+    env,
+    path::{Path, PathBuf},
+};
+
+use sys::files::user_file;
+
+use crate::files::{Environment, names::env_file_value};
+
+const FILE_BYTES_MAX: u64 = 16 << 20;
+
+/// Follows the name in Compose's warning of an unset variable. That "name" may be the part of a
+/// password after a `$`, so the warning is never passed on.
+pub(crate) const UNSET_WARNING: &str = " variable is not set";
+
+/// Looks up Compose variables, which may come from the environment or from files, and may refer to
+/// each other.
+#[derive(Debug, Default)]
+pub struct Variables {
+    /// As given with `--env-file`.
+    pub(crate) env_files: Vec<PathBuf>,
+    pub(crate) forwarded: Environment,
+    /// The output of `config --environment`; `None` if Compose was not asked, or lacks this flag.
+    pub(crate) of_compose: Option<String>,
+}
+
+impl Variables {
+    /// The variables that select the files of a project.
+    pub(crate) const FILE_SELECTORS: [&str; 2] = ["COMPOSE_FILE", "COMPOSE_PATH_SEPARATOR"];
+
+    /// The files in which Compose looks for the variables of a project in this directory.
+    pub(super) fn files(&self, directory: &Path) -> Vec<PathBuf> {
+        if self.env_files.is_empty() {
+            vec![".env".into(), directory.join(".env")]
+        } else {
+            self.env_files.clone()
+        }
+    }
+
+    /// Whether one of these variables may have a value that only Compose can work out.
+    pub(super) fn may_have_any(&self, names: &[&str], files: &[PathBuf]) -> bool {
+        let names = Vec::from_iter(
+            names
+                .iter()
+                .filter(|name| self.forwarded.get(name).is_none()),
+        );
+        let is_set = |name: &str| env::var_os(name).is_some() || self.forwarded.get(name).is_some();
+        let may_name_one = |file: &PathBuf| match user_file::read(file, FILE_BYTES_MAX) {
+            Ok(text) => names.iter().any(|name| text.contains(**name)),
+            Err(_) => file.exists(),
+        };
+        !names.is_empty()
+            && (is_set("COMPOSE_ENV_FILES")
+                || names.iter().any(|name| is_set(name))
+                || files.iter().any(may_name_one))
+    }
+
+    /// Returns a variable's value, or `None` if it is unset or empty.
+    pub(crate) fn get(&self, name: &str) -> Option<String> {
+        if let Some(Some(value)) = self.forwarded.0.get(name) {
+            return Some(value.clone()).filter(|value| !value.is_empty());
+        }
+        let value = match &self.of_compose {
+            Some(listed) => listed_value(listed, name),
+            None => env::var(name).ok().or_else(|| self.in_files(name)),
+        };
+        value.filter(|value| !value.is_empty())
+    }
+
+    /// Whether the user sets `COMPOSE_PROJECT_NAME`. Compose's own listing always includes that
+    /// variable.
+    pub(crate) fn sets_project_name(&self) -> bool {
+        const NAME: &str = "COMPOSE_PROJECT_NAME";
+        env::var(NAME)
+            .ok()
+            .or_else(|| self.in_files(NAME))
+            .is_some_and(|name| !name.is_empty())
+    }
+
+    fn in_files(&self, name: &str) -> Option<String> {
+        let default = [PathBuf::from(".env")];
+        let paths = match self.env_files.is_empty() {
+            true => &default[..],
+            false => &self.env_files[..],
+        };
+        let in_file =
+            |path: &PathBuf| env_file_value(&user_file::read(path, FILE_BYTES_MAX).ok()?, name);
+        paths.iter().rev().find_map(in_file)
+    }
+}
+
+/// Finds a variable in the output of `config --environment`. A multi-line value, such as a
+/// certificate, continues until a line looks like the next variable.
+fn listed_value(listed: &str, name: &str) -> Option<String> {
+    let mut lines = listed.lines();
+    let first = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix('='))?;
+    let all: Vec<_> = [first]
+        .into_iter()
+        .chain(lines.take_while(|line| !line.contains('=')))
+        .collect();
+    Some(all.join("\n"))
+}
+
+/// Finds the names in Compose's warnings `The "NAME" variable is not set`.
+pub(super) fn unset_in(messages: &str) -> BTreeSet<String> {
+    let names = messages.lines().filter_map(|line| {
+        let (start, _) = line.split_once(UNSET_WARNING)?;
+        Some(
+            start
+                .rsplit(' ')
+                .next()?
+                .trim_matches(['"', '\\'])
+                .to_owned(),
+        )
+    });
+    names.collect()
+}

@@ -1,0 +1,224 @@
+//! Warnings for cases where the data rule lacks the evidence to decide. For example, after `down`,
+//! Docker no longer knows when a service last ran.
+
+use problem::Problem;
+use routes::DATA_COMPONENT;
+use sys::text::format_list;
+
+use super::{
+    hazards::relinked_mount,
+    homes::has_handed_over,
+    local::{
+        current_records, empty_mount, has_files, has_foreign_files, lost_mount, may_have_data,
+    },
+    remote::remote_data,
+};
+use crate::{
+    plan::Plan,
+    project::{FileState, MountRecord, ServiceMount, contents::is_named_for_logs},
+    rules::FailedCheck,
+};
+
+/// Returns at most one warning for each service.
+pub fn find_warnings(plan: &Plan<'_>) -> Vec<FailedCheck> {
+    let names = plan
+        .names()
+        .filter(|name| may_have_data(plan, name) && !plan.cluster.is_guest);
+    let doubts = names.filter_map(|name| {
+        let doubt = if !plan.local.contains(name.as_str()) {
+            unexplained_files(plan, name)
+        } else if plan.previous.services.contains(name) {
+            deleted_anonymous_volume(plan, name)
+                .or_else(|| second_replica(plan, name))
+                .or_else(|| logs_left_behind(plan, name))
+                .or_else(|| changed_mount(plan, name))
+        } else {
+            possibly_missing_data(plan, name)
+                .or_else(|| unverified_copy(plan, name))
+                .or_else(|| logs_left_behind(plan, name))
+                .or_else(|| changed_mount(plan, name))
+        };
+        Some(FailedCheck::data_at_risk(name, doubt?))
+    });
+    doubts.collect()
+}
+
+/// Warns if an anonymous volume of the service is gone. `docker volume prune` deletes such volumes
+/// once their container is removed.
+fn deleted_anonymous_volume(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+    let mut records = plan.removed_container(name)?.records.iter();
+    let record = records.find(|record| {
+        record.source.is_anonymous()
+            && plan.project.scan.contents_of(Some(&record.source)).files == FileState::Missing
+    })?;
+    let problem = Problem::warning(
+        DATA_COMPONENT,
+        format!("{name} starts without data in {}", record.path),
+    );
+    Some(
+        problem
+            .because("its anonymous volume was deleted after `sidecar down`")
+            .fix("restore a backup if you need that data"),
+    )
+}
+
+fn logs_left_behind(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+    let scan = &plan.project.scan;
+    let directory_of = |record: &MountRecord| {
+        if scan.log_directories.contains(&record.source) {
+            return scan
+                .contents_of(Some(&record.source))
+                .is_filled()
+                .then(|| record.source.to_string());
+        }
+        let source = &relinked_mount(plan, plan.container(name)?, record)?.source;
+        is_named_for_logs(source.as_ref()).then(|| format!("the previous target of {source}"))
+    };
+    let directory = current_records(plan, name).iter().find_map(directory_of)?;
+    let what = format!("{name} leaves its logs behind in {directory}");
+    let problem = Problem::warning(DATA_COMPONENT, what);
+    Some(problem.fix("to keep all logs together, mount the same directory in every deploy"))
+}
+
+/// Warns when a service with data scales beyond one replica. Replicas may share uploads but not
+/// database files, and sidecar cannot tell the two apart.
+fn second_replica(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+    let service = &plan.project.services[name];
+    let is_single = plan.containers_of(name).count() == 1;
+    let mount = service
+        .data_mounts()
+        .find(|mount| plan.project.contents(mount).files == FileState::Data)?;
+    (is_single && service.replicas() > 1).then(|| {
+        Problem::warning(
+            DATA_COMPONENT,
+            format!(
+                "all replicas of {name} may write to {}",
+                mount.display_name_with_path()
+            ),
+        )
+        .fix(format!("if {name} is a database, run only one replica"))
+    })
+}
+
+fn possibly_missing_data(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+    let mount = lost_mount(plan, name).filter(|_| remote_data(plan, name).is_none())?;
+    let scan = &plan.project.scan;
+    let foreign = scan.foreign_mounts.iter().find(|(container, record)| {
+        record.service == name
+            && scan.similar_containers.contains(container)
+            && mount.is_named_like(&record.source)
+    });
+    // During `sidecar up`, every host scans its own directories.
+    let has_unchecked_host = match &plan.stage {
+        Some(stage) => !stage.covers_all_hosts,
+        None => plan.cluster.other_inventories().next().is_some(),
+    };
+    let cause = match (foreign, &plan.cluster.inventories.unanswered[..]) {
+        (Some((container, record)), _) if plan.is_first_run() => format!(
+            "the container {container} uses {}, but belongs to a project with another name",
+            record.source
+        ),
+        (_, []) if mount.is_bind() && has_unchecked_host => {
+            "no earlier data was found, but sidecar cannot find bind mounts after `docker compose \
+             down`"
+                .to_owned()
+        }
+        (_, []) => return None,
+        (_, hosts) => format!(
+            "cannot check {} for earlier data: the host or its Docker daemon is down, or its \
+             agent is older than 0.6.0",
+            format_list(hosts)
+        ),
+    };
+    let what = format!("{name} starts without data in {}", mount.display_name());
+    let problem = Problem::warning(DATA_COMPONENT, what);
+    Some(problem.because(cause).fix(format!(
+        "ignore this for a new service or a staging copy; if {name} should have its earlier data, \
+         stop it and copy the data to {}",
+        plan.cluster.hostname
+    )))
+}
+
+fn unverified_copy(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+    let from =
+        remote_data(plan, name).filter(|from| !from.service.is_running && has_files(plan, name))?;
+    let host = format_list(&from.hosts);
+    let cause = match (from.service.last_run, empty_mount(plan, name)) {
+        (None, _) => {
+            format!("cannot tell when {name} last ran on {host}, because its container was removed")
+        }
+        (Some(_), mount) => format!("{} is empty", mount?.display_name()),
+    };
+    let what = format!(
+        "the data that was copied for {name} to {} may be incomplete",
+        plan.cluster.hostname
+    );
+    let problem = Problem::warning(DATA_COMPONENT, what);
+    Some(
+        problem
+            .because(cause)
+            .fix(format!("if {host} has newer data, copy it again")),
+    )
+}
+
+fn unexplained_files(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+    if !plan.is_first_run() || !plan.is_active(name) || has_handed_over(plan, name, None) {
+        return None;
+    }
+    let mut mounts = plan.project.services[name].data_mounts();
+    let mount = mounts.find(|mount| {
+        plan.project.contents(mount).files == FileState::Unwritten
+            && !mount.is_source
+            && !has_foreign_files(plan, name, mount)
+    })?;
+    let own = &plan.cluster.hostname;
+    let problem = Problem::warning(
+        DATA_COMPONENT,
+        format!(
+            "{name} will not run on {own}, but {} has files on that host",
+            mount.display_name()
+        ),
+    );
+    Some(problem.fix(format!(
+        "if these files are data rather than configuration, {}",
+        plan.advice().how_to_add(name, own)
+    )))
+}
+
+/// Warns when a volume moves to another path, or an empty anonymous volume is replaced. Only the
+/// user knows whether the application uses the new path, or writes to the volume on exit.
+fn changed_mount(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+    let (project, service) = (plan.project, &plan.project.services[name]);
+    let is_running = plan
+        .service_container(name)
+        .is_some_and(|own| own.is_running);
+    let records = current_records(plan, name);
+    let is_new = |mount: &&ServiceMount| !records.iter().any(|record| mount.is_at(&record.path));
+    records.iter().find_map(|record| {
+        let MountRecord { source, path, .. } = record;
+        if let Some(mount) = service.mount_of(source).filter(is_new)
+            && !service.stores_at(path)
+        {
+            let what = format!(
+                "{name} now mounts {source} at {} instead of {path}",
+                mount.target
+            );
+            return Some(Problem::warning(DATA_COMPONENT, what).fix(format!(
+                "make sure that {name} looks for its data at the new path"
+            )));
+        }
+        let is_left_empty = project.scan.contents_of(Some(source)).files == FileState::None
+            && project.next_source(name, record).as_ref() != Some(source);
+        let what = format!(
+            "{name} gets a different volume at {path}, and whatever the old container saves on \
+             exit stays in {source}"
+        );
+        (is_running && is_left_empty && source.is_anonymous() && !service.saves_on_exit(name)).then(
+            || {
+                Problem::warning(DATA_COMPONENT, what).fix(format!(
+                    "if {name} needs those files, stop it and copy them into the new volume"
+                ))
+            },
+        )
+    })
+}

@@ -1,0 +1,418 @@
+//! Builds the error message for each [`Hazard`].
+//!
+//! If two mount sources have files, only the user knows which is current, because plain Compose may
+//! have written to either. So each suggested fix covers both cases, and never replaces files
+//! without a backup.
+
+use problem::{Problem, shell_quote};
+use sys::text::format_list;
+
+use super::{
+    hazards::{CopyDefect, Hazard},
+    homes::{has_handed_over, has_outdated_copy, has_working_copy, was_home},
+    local::{current_records, is_detached, was_used},
+    remote::RemoteData,
+};
+use crate::{
+    plan::Plan,
+    project::{MountRecord, MountSource, ServiceMount},
+    rules::{CheckCode, FailedCheck, FixWording},
+};
+
+const PART: &str = "compose";
+
+pub(crate) fn hazard_to_check(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -> FailedCheck {
+    let mut check = match hazard {
+        Hazard::Arrival { from, mount, gap } => {
+            let source = match (mount, from.service.volume_paths.first()) {
+                (Some(mount), _) => mount.display_name_with_path(),
+                (None, Some(path)) => format!("an anonymous volume at {path}"),
+                (None, None) => "an anonymous volume".to_owned(),
+            };
+            let how_to_move = how_to_move(plan, name, &from, mount);
+            if has_outdated_copy(plan, name) {
+                former_home_error(plan, name, &source)
+            } else if from.service.is_running {
+                second_copy_error(plan, name, &from, &source, &how_to_move)
+            } else {
+                missing_copy_error(plan, name, &from, &source, gap, &how_to_move)
+            }
+        }
+        Hazard::Relocation { from, to, gap } => relocation_error(plan, name, &from, to, gap),
+        Hazard::Redirection { title, path } => redirection_error(plan, name, &title, &path),
+        Hazard::Departure(source) => departure_error(plan, name, &source),
+        Hazard::SecondWriter { container, record } => {
+            second_writer_error(plan, name, container, record)
+        }
+        Hazard::LostHome(mount) => lost_home_error(plan, name, mount),
+    };
+    check.problem.subject = name.to_owned();
+    check
+}
+
+/// Suggests marking the service's data as disposable, for checks that caches often fail. That
+/// disables all data checks, so other errors do not suggest it.
+fn cache_hint(plan: &Plan<'_>, name: &str) -> String {
+    let setting = plan.advice().how_to_mark_disposable(name);
+    format!("; if {name} only keeps a cache, {setting}")
+}
+
+/// Explains how to move the data here. It can only be copied into a bind mount or a local named
+/// volume.
+fn how_to_move(
+    plan: &Plan<'_>,
+    name: &str,
+    from: &RemoteData,
+    mount: Option<&ServiceMount>,
+) -> String {
+    let force = plan.advice().force_flag();
+    let (from, to) = (format_list(&from.hosts), &plan.cluster.hostname);
+    let steps = plan.advice().move_data(name, &from, to);
+    match mount.filter(|mount| !mount.is_anonymous()) {
+        Some(mount) if plan.project.has_driver(mount) => format!(
+            "to move the data, stop {name} on {from}, copy the volume to {to} yourself, and use \
+             {force}"
+        ),
+        Some(_) => steps,
+        None => format!(
+            "the volume is anonymous, so first mount a named volume at that path; then, {steps}"
+        ),
+    }
+}
+
+/// Completes a sentence about the volume or bind mount that should have the data.
+fn describe_defect(gap: CopyDefect) -> &'static str {
+    match gap {
+        CopyDefect::Empty => "is empty or missing",
+        CopyDefect::Running => "may be outdated, because the original is still in use",
+        CopyDefect::Used => "was used before, and may hold different data",
+        CopyDefect::Older => "may be outdated, because it was copied before the service stopped",
+    }
+}
+
+/// The command that makes this host the home.
+fn home_command(plan: &Plan<'_>, name: &str) -> String {
+    let (service, own) = (plan.project.qualified_name(name), &plan.cluster.hostname);
+    let flag = if was_home(plan, name) { "" } else { " --force" };
+    format!(
+        "sidecar home {} {}{flag}",
+        shell_quote(&service),
+        shell_quote(own)
+    )
+}
+
+fn former_home_error(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
+    let own = &plan.cluster.hostname;
+    let (host, why) = plan
+        .home(name)
+        .map(|home| (&*home.host, home.reason.explanation()))
+        .unwrap_or_default();
+    let problem = Problem::failed(
+        PART,
+        format!(
+            "{} now has its data on {host} ({why})",
+            plan.project.qualified_name(name)
+        ),
+    )
+    .because(format!(
+        "{name} would get no traffic on {own}, where {source} holds an old copy"
+    ))
+    .fix(format!(
+        "{}, which keeps the volume; only if {own} has the newer data, switch clients to it by \
+         running this on {own}",
+        plan.advice().how_to_remove(name, own)
+    ))
+    .run(home_command(plan, name));
+    FailedCheck::new(CheckCode::OutdatedCopy, [name, host], problem)
+}
+
+fn second_copy_error(
+    plan: &Plan<'_>,
+    name: &str,
+    from: &RemoteData,
+    source: &str,
+    how_to_move: &str,
+) -> FailedCheck {
+    let force = plan.advice().force_flag();
+    let (own, advice) = (&plan.cluster.hostname, plan.advice());
+    let (qualified, instances) = (plan.project.qualified_name(name), plan.other_copies(name));
+    let mut living = from.hosts.clone();
+    living.retain(|host| {
+        !instances
+            .iter()
+            .any(|instance| instance.hostname == *host && instance.down)
+    });
+    let what = if living.is_empty() {
+        let verb = if from.hosts.len() == 1 { "is" } else { "are" };
+        format!(
+            "the data of {qualified} was last on {}, which {verb} dead",
+            format_list(&from.hosts)
+        )
+    } else {
+        format!(
+            "{qualified} already runs on {}{}",
+            format_list(&living),
+            rename_note(name, &from.service.service)
+        )
+    };
+    let problem = Problem::failed(PART, what).because(format!(
+        "{name} keeps data in {source}, so a second instance on {own} would have different data"
+    ));
+    let (remove, hint) = (advice.how_to_remove(name, own), cache_hint(plan, name));
+    let problem = if !instances.is_empty() && !has_working_copy(plan, name) {
+        problem.fix(format!(
+            "get {name} working again on {}; if its data is lost, use {force} to switch to \
+             {own}, and restore a backup",
+            format_list(&from.hosts)
+        ))
+    } else if !instances.is_empty() && !current_records(plan, name).is_empty() {
+        problem
+            .fix(format!(
+                "{remove}{hint}; only if {own} has the current data, switch clients to it by \
+                 running this on {own}"
+            ))
+            .run(home_command(plan, name))
+    } else if advice == FixWording::Deploy {
+        problem.fix(format!("{remove}; {how_to_move}{hint}"))
+    } else {
+        problem.fix(format!("{how_to_move}{hint}"))
+    };
+    FailedCheck::new(
+        CheckCode::SecondCopy,
+        [&qualified].into_iter().chain(&from.hosts),
+        problem,
+    )
+}
+
+fn missing_copy_error(
+    plan: &Plan<'_>,
+    name: &str,
+    from: &RemoteData,
+    source: &str,
+    gap: CopyDefect,
+    how_to_move: &str,
+) -> FailedCheck {
+    let force = plan.advice().force_flag();
+    let (host, own) = (format_list(&from.hosts), &plan.cluster.hostname);
+    let hint = cache_hint(plan, name);
+    let (code, remedy) = match gap {
+        CopyDefect::Empty => (
+            CheckCode::EmptyCopy,
+            format!("{how_to_move}; to start empty and restore a backup, use {force}{hint}"),
+        ),
+        _ => (
+            CheckCode::OutdatedCopy,
+            format!(
+                "if {own} has the current data, use {force}, which keeps all volumes; otherwise \
+                 back up the files on {own}, replace them with a new copy from {host}, and then \
+                 use {force}"
+            ),
+        ),
+    };
+    let is_undecided = gap == CopyDefect::Used && plan.home_elsewhere(name).is_none();
+    let has = if is_undecided { "also has" } else { "has its" };
+    let what = format!(
+        "{name} {has} data on {host}{}",
+        rename_note(name, &from.service.service)
+    );
+    let problem = Problem::failed(PART, what)
+        .because(format!("on {own}, {source} {}", describe_defect(gap)))
+        .fix(remedy);
+    FailedCheck::new(code, [name, &host], problem)
+}
+
+fn rename_note(name: &str, earlier: &str) -> String {
+    if earlier.is_empty() || earlier == name {
+        return String::new();
+    }
+    format!(" (assuming that {earlier} was renamed to {name})")
+}
+
+fn relocation_error(
+    plan: &Plan<'_>,
+    name: &str,
+    from: &MountRecord,
+    to: Option<MountSource>,
+    gap: CopyDefect,
+) -> FailedCheck {
+    let force = plan.advice().force_flag();
+    let MountRecord {
+        service,
+        path,
+        source,
+        ..
+    } = from;
+    let own = &plan.cluster.hostname;
+    let what = format!(
+        "{name} would leave its data behind in {source} on {own}{}",
+        rename_note(name, service)
+    );
+    let problem = Problem::failed(PART, what);
+    let problem = if is_detached(plan, from) && gap == CopyDefect::Empty {
+        explain_detached_volume(plan, problem, from, to.as_ref())
+    } else if let Some(to) = &to {
+        let (copy, otherwise) = match gap {
+            CopyDefect::Empty => (format!("copy the data into {to}"), "to start empty"),
+            _ => (
+                format!("replace the files in {to} with a new copy (back them up first)"),
+                "if those files are already current",
+            ),
+        };
+        // A cache in a directory per version fails this check in every deploy.
+        let hint = match source {
+            MountSource::Path(_) => cache_hint(plan, name),
+            _ => String::new(),
+        };
+        let end = if was_used(plan, to) || gap == CopyDefect::Older {
+            format!(", then use {force}")
+        } else {
+            String::new()
+        };
+        problem
+            .because(format!(
+                "at {path}, the Compose file now mounts {to}, which {}",
+                describe_defect(gap)
+            ))
+            .fix(format!(
+                "change the mount back, or stop {service} and {copy}{end}; {otherwise}, \
+                 use {force}{hint}"
+            ))
+    } else {
+        problem
+            .because(format!("the Compose file no longer mounts it at {path}"))
+            .fix(format!(
+                "mount {source} at {path} again; if {name} no longer uses that path, use {force}"
+            ))
+    };
+    let new = to.map(|to| to.to_string()).unwrap_or_default();
+    FailedCheck::new(
+        CheckCode::Relocation,
+        [name, &source.to_string(), &new],
+        problem,
+    )
+}
+
+/// Explains how to recover an anonymous volume whose container is gone.
+fn explain_detached_volume(
+    plan: &Plan<'_>,
+    problem: Problem,
+    from: &MountRecord,
+    to: Option<&MountSource>,
+) -> Problem {
+    let force = plan.advice().force_flag();
+    let path = &from.path;
+    let problem = problem.because(format!(
+        "the container that had it at {path} was removed after `sidecar down`"
+    ));
+    let Some(to) = to else {
+        return problem.fix(format!(
+            "to keep the data, mount a named volume at {path}, and the next run shows how to fill \
+             it; to start empty, use {force}"
+        ));
+    };
+    problem
+        .fix(format!(
+            "to start empty, use {force}; to keep the data, run this on {}",
+            plan.cluster.hostname
+        ))
+        .run(format!(
+            "docker run --rm -v {}:/from:ro -v {}:/to busybox cp -a /from/. /to",
+            from.source.name(),
+            shell_quote(&to.name())
+        ))
+}
+
+fn redirection_error(plan: &Plan<'_>, name: &str, title: &str, path: &str) -> FailedCheck {
+    let force = plan.advice().force_flag();
+    let what = format!(
+        "{name} would no longer find its data on {}",
+        plan.cluster.hostname
+    );
+    let problem = Problem::failed(PART, what)
+        .because(format!(
+            "the data is in {path}, but {title} now points to a different path"
+        ))
+        .fix(format!(
+            "change {title} back; or stop {name}, move the files to the new path, and use \
+             {force}"
+        ));
+    FailedCheck::new(CheckCode::Relocation, [name, path, title], problem)
+}
+
+fn departure_error(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
+    let force = plan.advice().force_flag();
+    let own = &plan.cluster.hostname;
+    let (add, hint) = (plan.advice().how_to_add(name, own), cache_hint(plan, name));
+    let problem = Problem::failed(
+        PART,
+        format!("{name} has data on {own}, but would no longer run on that host"),
+    );
+    let cause = format!("clients would lose access to the data in {source}");
+    let problem = match plan.home_elsewhere(name) {
+        None => problem.because(cause).fix(format!(
+            "{add}; if another host has the current data, use {force}, which keeps all \
+             volumes{hint}"
+        )),
+        Some(home) if has_handed_over(plan, name, plan.container(name)) => problem
+            .because(format!(
+                "{name} has moved to {}, and its old data is in {source}",
+                home.host
+            ))
+            .fix(format!(
+                "save what you still need from that volume, and then use {force}"
+            )),
+        Some(home) => problem
+            .because(format!(
+                "sidecar routes {name} to {} ({}), so {cause}",
+                home.host,
+                home.reason.explanation()
+            ))
+            .fix(format!(
+                "if {} has the current data, use {force}; otherwise {add}, but first switch \
+                 clients back by running this on {own}",
+                home.host
+            ))
+            .run(home_command(plan, name)),
+    };
+    FailedCheck::new(CheckCode::AbandonedData, [name], problem)
+}
+
+fn second_writer_error(
+    plan: &Plan<'_>,
+    name: &str,
+    container: &str,
+    MountRecord { source, path, .. }: &MountRecord,
+) -> FailedCheck {
+    let word = shell_quote(container);
+    let what = format!("{name} would share {source} with the container {container}");
+    let problem = Problem::failed(PART, what)
+        .because(format!(
+            "{container} is not in the Compose file but is still running, and two writers could \
+             corrupt the data in {path}"
+        ))
+        .fix(format!(
+            "remove that container on {}, which keeps the data",
+            plan.cluster.hostname
+        ))
+        .run(format!("docker stop {word} && docker rm {word}"));
+    FailedCheck::new(CheckCode::SecondWriter, [name, container], problem)
+}
+
+fn lost_home_error(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> FailedCheck {
+    let force = plan.advice().force_flag();
+    let own = &plan.cluster.hostname;
+    let what = format!(
+        "{} had its data on {own}, but that data is gone",
+        plan.project.qualified_name(name)
+    );
+    let problem = Problem::failed(PART, what)
+        .because(format!(
+            "{} {}",
+            mount.display_name_with_path(),
+            describe_defect(CopyDefect::Empty)
+        ))
+        .fix(format!(
+            "copy the data back to {own}; to start empty and restore a backup, use {force}"
+        ));
+    FailedCheck::new(CheckCode::EmptyCopy, [name, own], problem)
+}

@@ -1,0 +1,63 @@
+//! Computes the desired state: what this host should run after the deploy. Does no I/O.
+
+use deploy_state::{DeployGoal, ServiceGoal};
+
+use super::{
+    changes::Changes,
+    release::{Release, Step},
+};
+
+impl Release<'_> {
+    /// Returns the desired state, without the revision and the hosts, which the caller adds.
+    /// `named` lists the services of a partial deploy.
+    pub fn desired_state(
+        &self,
+        steps: &[Step<'_>],
+        changes: &Changes,
+        named: &[String],
+    ) -> DeployGoal {
+        let (project, is_partial) = (self.plan.project, !named.is_empty());
+        let mut goal = DeployGoal {
+            is_partial,
+            ..DeployGoal::default()
+        };
+        for name in self
+            .services()
+            .filter(|name| project.services.contains_key(*name) && !self.is_job(name))
+        {
+            let own = self
+                .containers(name)
+                .filter(|container| !container.is_stand_in);
+            let replicas = if self.is_local(name) {
+                self.replicas(name)
+            } else {
+                0
+            };
+            let has_work = steps.iter().any(|step| step.services().contains(&name));
+            let is_named = named.iter().any(|other| other == name);
+            let is_running = own.clone().any(|container| container.is_running);
+            let is_included = match replicas {
+                // Overwrite the desired state from a failed deploy that placed the service here.
+                0 if is_partial => is_named && !is_running,
+                0 => has_work && is_running,
+                _ => !is_partial || is_named,
+            };
+            if is_included {
+                let outdated = own
+                    .filter(|container| replicas == 0 || changes.outdated.contains(&container.id));
+                goal.services.insert(
+                    name.to_owned(),
+                    ServiceGoal {
+                        qualified: self.qualified(name),
+                        replicas,
+                        is_worker: project.ports(name).is_empty(),
+                        may_finish: project.may_exit(name),
+                        has_work,
+                        outdated: outdated.map(|container| container.id.clone()).collect(),
+                    },
+                );
+            }
+        }
+        goal
+    }
+}

@@ -1,0 +1,215 @@
+//! Predicts which containers `docker compose up` would replace, using a dry run.
+//!
+//! Only Compose knows all the reasons: settings, images, joined containers, networks and volumes.
+//! Its output is meant for humans, so output that mentions none of the running containers is
+//! treated as an error, never as "unchanged".
+
+use std::collections::BTreeMap;
+
+use api_types::selection::SHORT_ID_CHARS;
+use docker::ContainerState;
+use futures_util::future::try_join_all;
+use problem::{Error, Problem};
+
+use super::{
+    changes::Changes, effects::Engine as _, engine::DockerEngine, images::image_id,
+    release::Release,
+};
+use crate::{
+    compose_cli::process::run_with_stderr,
+    errors::command_error,
+    override_file::recreation::has_current_settings,
+    project::{LocalContainer, Project},
+};
+
+/// Finds the outdated containers. If `has_provided_images` is false, a missing image is one that
+/// will still be built or pulled.
+pub(super) async fn predict_changes(
+    engine: &DockerEngine,
+    release: &Release<'_>,
+    has_provided_images: bool,
+) -> Result<Changes, Error> {
+    let services = Vec::from_iter(release.services().filter(|name| release.replicas(name) > 0));
+    let mut compared = Vec::from_iter(release.plan.containers);
+    compared.retain(|container| services.contains(&container.service.as_str()));
+    if services.is_empty() || are_known_to_be_current(release, &compared) {
+        return Ok(Changes::default());
+    }
+    let overrides = without_copied_files(release.project);
+    let extra_file = (!overrides.is_empty()).then_some("--file=-");
+    let mut line = engine.compose(extra_file.as_slice()).with([
+        "--dry-run",
+        "up",
+        "--no-start",
+        "--no-build",
+        "--pull=never",
+    ]);
+    for name in &services {
+        let count = release.containers(name).count();
+        if !has_provided_images && count > 0 && image_id(engine, release, name).await.is_none() {
+            // Compose cannot simulate a replacement without the image. Scaling to zero also marks
+            // the containers as outdated.
+            line.args.push(format!("--scale={name}=0"));
+        } else if count > release.replicas(name) && release.service(name).container_name.is_none() {
+            // Compose would remove surplus containers, and not say whether they are outdated.
+            line.args.push(format!("--scale={name}={count}"));
+        }
+    }
+    let report = run_with_stderr(&line.with(services), overrides.as_bytes()).await;
+    let report = report.map_err(|cause| {
+        command_error(
+            "`docker compose up --dry-run` failed, so nothing was changed",
+            &cause,
+        )
+    })?;
+    let mut changes = match parse(&report, &compared) {
+        // Compose mentions no container if the only running one has exited since the deploy listed it.
+        Err(_) if !report.contains("Container ") => {
+            let present = try_join_all(
+                compared
+                    .iter()
+                    .map(|container| engine.inspect(&container.id)),
+            )
+            .await?;
+            parse(&report, &Vec::from_iter(&present))?
+        }
+        result => result?,
+    };
+    // Compose versions that hash dependencies also list the dependents of a changed service. Those
+    // call it through a stand-in, so they need no replacement.
+    if engine.hashes_dependencies {
+        for container in compared {
+            if changes.outdated.contains(&container.id)
+                && is_unchanged(engine, release, container).await
+            {
+                changes.outdated.remove(&container.id);
+            }
+        }
+    }
+    Ok(changes)
+}
+
+/// Whether a stage can skip the dry run. The preflight dry run covered images, networks and
+/// volumes, and the config hashes cover everything that a stage can change.
+fn are_known_to_be_current(release: &Release<'_>, containers: &[&LocalContainer]) -> bool {
+    let plan = release.plan;
+    let Some(outdated) = plan
+        .stage
+        .as_ref()
+        .and_then(|stage| stage.outdated.as_ref())
+    else {
+        return false;
+    };
+    plan.recreated.is_empty()
+        && containers.iter().all(|container| {
+            !outdated.contains(&container.id)
+                && has_current_settings(plan, container)
+                && !has_temporary_name(container)
+        })
+}
+
+/// Returns an override for the secrets and configs that Compose copies into a container, which the
+/// dry run of version 2.26 fails to simulate. Their contents are no part of a service's hash.
+fn without_copied_files(project: &Project) -> String {
+    let mut text = String::new();
+    for (section, declared) in [("secrets", &project.secrets), ("configs", &project.configs)] {
+        let entries = declared.as_object().into_iter().flatten();
+        let copied = entries
+            .filter(|(_, entry)| entry["environment"].is_string() || entry["content"].is_string());
+        let overrides = Vec::from_iter(
+            copied.map(|(name, _)| format!("{name:?}: !override {{file: /dev/null}}")),
+        );
+        if !overrides.is_empty() {
+            text += &format!("{section}: {{{}}}\n", overrides.join(", "));
+        }
+    }
+    text
+}
+
+async fn is_unchanged(
+    engine: &DockerEngine,
+    release: &Release<'_>,
+    container: &LocalContainer,
+) -> bool {
+    let (name, service) = (&container.service, release.service(&container.service));
+    let calls_directly = service.depends_on.keys().any(|other| {
+        release.plan.local.contains(other.as_str())
+            && !release.is_job(other)
+            && !release.is_announced(other)
+    });
+    has_current_settings(release.plan, container)
+        && !calls_directly
+        && !has_temporary_name(container)
+        && image_id(engine, release, name).await.as_ref() == Some(&container.image_id)
+}
+
+pub(crate) fn parse(report: &str, containers: &[&LocalContainer]) -> Result<Changes, Error> {
+    let mut changes = Changes::default();
+    let mut events = BTreeMap::<&str, Vec<&str>>::new();
+    for line in report.lines() {
+        let words = line.split_whitespace();
+        let mut words = words.skip_while(|word| !["Container", "Network"].contains(word));
+        match (words.next(), words.next(), words.next()) {
+            (Some("Network"), Some(network), Some("Removed")) => {
+                return Err(changed_network_error(network));
+            }
+            (Some("Network"), _, Some("Creating" | "Created")) => changes.creates_network = true,
+            (Some("Container"), Some(name), Some(event)) => {
+                events.entry(name).or_default().push(event);
+            }
+            _ => {}
+        }
+    }
+    // Compose is silent on a current container that does not run, such as one between two restarts.
+    let is_steady = |container: &&&LocalContainer| {
+        container.status == ContainerState::Running && container.restarts == 0
+    };
+    if let Some(container) = containers
+        .iter()
+        .find(is_steady)
+        .filter(|_| events.is_empty())
+    {
+        let cause = format!(
+            "`docker compose --dry-run up` does not mention the container {}",
+            container.name
+        );
+        return Err(command_error(
+            "cannot tell which services have changed",
+            &cause,
+        ));
+    }
+    for container in containers {
+        let events = events
+            .get(container.name.as_str())
+            .map_or(&[][..], Vec::as_slice);
+        if events.contains(&"Recreate")
+            || events.contains(&"Removing")
+            || has_temporary_name(container)
+        {
+            changes.outdated.insert(container.id.clone());
+        }
+    }
+    Ok(changes)
+}
+
+/// Whether the container still has the temporary name that Compose uses while recreating it,
+/// because Compose was killed.
+fn has_temporary_name(container: &LocalContainer) -> bool {
+    let prefix = container
+        .name
+        .split_once('_')
+        .map_or("", |(prefix, _)| prefix);
+    prefix.len() == SHORT_ID_CHARS && prefix.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+fn changed_network_error(network: &str) -> Error {
+    let what =
+        format!("cannot apply the new settings of the network {network}, so nothing was changed");
+    let problem = Problem::failed("compose", what)
+        .because("Compose would stop all containers in that network at once to recreate it")
+        .fix(
+            "rename the network in the Compose file; or, to accept the downtime, run `sidecar \
+             compose` with the changed file on the host, and then the command that it prints",
+        );
+    problem.into()
+}

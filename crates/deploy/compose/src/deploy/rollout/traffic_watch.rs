@@ -1,0 +1,180 @@
+//! Watches new containers once they get traffic. Some crash on their first request, and some
+//! respond to every request with an error.
+
+use std::time::Duration;
+
+use deploy_state::{CallCount, ServiceStatus};
+use problem::Error;
+use tokio::time::Instant;
+
+use super::task::Task;
+use crate::{
+    deploy::{
+        effects::{ActionOutcome, Agent, Engine, InstanceCallStats},
+        release::progress_label_of,
+    },
+    output::{NO_REQUESTS, WATCH_CALLS},
+    project::LocalContainer,
+    rules::verification::{EVIDENCE_TIMEOUT, ErrorRateVerdict, describe_calls, sum_calls},
+};
+
+/// Maximum interval between queries to all hosts for their call counts.
+const STATS_POLL_INTERVAL: Duration = Duration::from_millis(1250);
+/// How much higher than the old instances' error rate a new instance's must be to fail the deploy.
+/// A service may already be failing, and the deploy that fixes it must pass.
+const ERROR_SHARE_MARGIN: f64 = 0.25;
+
+/// Call counts of the watched containers so far.
+#[derive(Default)]
+struct CallTally {
+    total: u64,
+    inconclusive_reason: Option<String>,
+}
+
+impl<E: Engine, A: Agent> Task<'_, E, A> {
+    /// Watches the containers' error rate for half of the watch period, unless they listen on no
+    /// port. If errors occur, waits longer for enough calls to decide.
+    pub(super) async fn watch_calls(&self, containers: &[LocalContainer]) -> Result<(), Error> {
+        let mut callable = containers.to_vec();
+        callable.retain(|container| !container.is_stand_in && !self.listens_nowhere(container));
+        let time = self.watch_time(&callable) / 2;
+        if time.is_zero() {
+            return Ok(());
+        }
+        self.begin(&progress_label_of(&callable), WATCH_CALLS);
+        let until = Instant::now() + time;
+        let peers = self
+            .agent
+            .compare(&self.release.project.name, true)
+            .await
+            .unwrap_or_default();
+        let count = async || {
+            let tally = self.evaluate_calls(&callable, &peers).await?;
+            self.detail(tally.inconclusive_reason.as_deref().unwrap_or_default());
+            let end = if tally.inconclusive_reason.is_some() {
+                until + EVIDENCE_TIMEOUT
+            } else {
+                until
+            };
+            Ok((Instant::now() >= end).then_some(tally))
+        };
+        let tally = self
+            .while_running(
+                containers,
+                self.wait_until(STATS_POLL_INTERVAL.min(time), count),
+            )
+            .await?;
+        let is_published = callable
+            .iter()
+            .any(|container| !container.published.is_empty());
+        let is_direct = callable.iter().any(|container| container.is_direct);
+        let doubt = tally.inconclusive_reason.or_else(|| match tally.total {
+            0 if is_direct => Some(format!("{NO_REQUESTS}; SidecarDirect bypasses sidecar")),
+            0 if is_published => Some(format!(
+                "{NO_REQUESTS}; those to a published port bypass sidecar"
+            )),
+            0 => Some(NO_REQUESTS.to_owned()),
+            _ => None,
+        });
+        self.end(
+            doubt
+                .as_deref()
+                .map_or(ActionOutcome::Done, ActionOutcome::Inconclusive),
+        );
+        Ok(())
+    }
+
+    async fn evaluate_calls(
+        &self,
+        containers: &[LocalContainer],
+        peers: &[ServiceStatus],
+    ) -> Result<CallTally, Error> {
+        let mut tally = CallTally::default();
+        for of_service in containers.chunk_by(|one, other| one.service == other.service) {
+            let name = &of_service[0].service;
+            // Without call stats, only the health checks decide.
+            let instances = self
+                .agent
+                .calls(&self.release.qualified(name))
+                .await
+                .unwrap_or_default();
+            let is_watched = |id: &str| of_service.iter().any(|new| new.id == id);
+            let has_passed = |id: &str| {
+                peers
+                    .iter()
+                    .any(|peer| peer.calls.is_some() && peer.has_new_container(id))
+            };
+            let (new, old): (Vec<_>, Vec<_>) = instances
+                .iter()
+                .partition(|one| is_watched(&one.id) || has_passed(&one.id));
+            let error_limit = error_limit(&old);
+            self.changes_mut()
+                .error_limits
+                .insert(name.clone(), error_limit);
+            let count = |instance: &&InstanceCallStats| CallCount {
+                total: instance.total,
+                errors: instance.errors,
+                error_limit,
+            };
+            for container in of_service {
+                let own = sum_calls(new.iter().filter(|one| one.id == container.id).map(count));
+                tally.total += own.total;
+                // A version may fail on one host alone, and under light traffic only all hosts together have enough calls.
+                for calls in [own, sum_calls(new.iter().map(count))] {
+                    match ErrorRateVerdict::from_calls(calls) {
+                        ErrorRateVerdict::Failing => {
+                            return Err(self
+                                .fail_with_logs(container, &describe_calls(calls))
+                                .await);
+                        }
+                        ErrorRateVerdict::Doubtful => {
+                            tally.inconclusive_reason =
+                                Some(describe_calls(calls) + ", too few to decide");
+                        }
+                        ErrorRateVerdict::Acceptable => {}
+                    }
+                }
+            }
+        }
+        Ok(tally)
+    }
+}
+
+/// Returns the highest acceptable error rate. It is based on the best old instance, since others
+/// may be left from a failed deploy.
+fn error_limit(old: &[&InstanceCallStats]) -> f64 {
+    let shares = old.iter().filter_map(|instance| instance.error_share);
+    shares.min_by(f64::total_cmp).unwrap_or_default() + ERROR_SHARE_MARGIN
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_instance_fails_only_if_it_is_clearly_worse_than_the_old_ones() {
+        for (old_share, errors, total, expected) in [
+            (0.0, 3, 3, ErrorRateVerdict::Failing),
+            (0.0, 2, 2, ErrorRateVerdict::Doubtful),
+            (0.0, 1, 4, ErrorRateVerdict::Acceptable),
+            (0.0, 0, 0, ErrorRateVerdict::Acceptable),
+            (0.0, 10, 100, ErrorRateVerdict::Acceptable),
+            (0.9, 100, 100, ErrorRateVerdict::Acceptable),
+            (1.0, 50, 100, ErrorRateVerdict::Acceptable),
+        ] {
+            let error_limit = error_limit(&[&InstanceCallStats {
+                error_share: Some(old_share),
+                ..InstanceCallStats::default()
+            }]);
+            assert_eq!(
+                ErrorRateVerdict::from_calls(CallCount {
+                    total,
+                    errors,
+                    error_limit
+                }),
+                expected,
+                "{old_share} {errors} {total}"
+            );
+        }
+    }
+}

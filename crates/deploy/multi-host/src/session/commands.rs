@@ -1,0 +1,60 @@
+//! The external commands that a session runs for simple requests.
+
+use std::{
+    io,
+    process::{Command, Stdio},
+    rc::Rc,
+};
+
+use compose::{compose_cli::Compose, console::Console, files::Environment};
+use problem::Error;
+use sys::subprocess::program_output::run_blocking;
+
+use crate::transport::Inbox;
+
+/// Runs `sidecar join`. The join line goes to stdin, where no other user can see it.
+pub(super) fn join(sidecar: &mut Command, line: &str, console: Console) -> io::Result<()> {
+    let messages = run_blocking(sidecar.arg("join"), line)?.stderr;
+    String::from_utf8_lossy(&messages)
+        .trim()
+        .lines()
+        .for_each(console.line);
+    Ok(())
+}
+
+/// Runs `sidecar invite`, and returns the join line.
+pub(super) fn invite(sidecar: &mut Command) -> io::Result<String> {
+    let line = run_blocking(sidecar.arg("invite"), "")?.stdout;
+    Ok(String::from_utf8_lossy(&line).trim().to_owned())
+}
+
+/// Runs `docker compose logs`, which finds the containers by the project name alone.
+pub(super) async fn logs(
+    project: &str,
+    flags: &[String],
+    services: &[String],
+    inbox: &Inbox,
+) -> Result<(), Error> {
+    if services.is_empty() {
+        return Ok(());
+    }
+    std::env::set_current_dir("/")?;
+    let compose = Compose::find(Some(project), &[], &Environment::default(), Rc::default()).await?;
+    let args = compose.with(&[]).args;
+    let mut command = Command::new(&args[0]);
+    command
+        .args(&args[1..])
+        .args(["--ansi=never", "logs"])
+        .args(flags)
+        .arg("--")
+        .args(services);
+    let child = command.stdin(Stdio::null()).stdout(io::stderr()).spawn()?;
+    inbox.supervise(&child);
+    let status = inbox.wait(child)?;
+    if !status.success() {
+        return Err(Error::msg(format!(
+            "`docker compose logs` failed ({status})"
+        )));
+    }
+    Ok(())
+}

@@ -1,0 +1,251 @@
+//! Performs the I/O for the homes state machines: observes the cluster, queries peers, writes the
+//! file, and publishes the table for routing.
+
+use std::{
+    net::IpAddr,
+    sync::{Arc, Mutex},
+};
+
+use catalog::{HomeError, HomeReason, Homes, LocalHost};
+use memberlist::Handle;
+use problem::{Problem, Reporter};
+use routes::View;
+use sys::{files::state_file::StateDirectory, lock, task::sleep_until_some};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    exchange::{Action, TableExchange},
+    home_sync::HomeSync,
+    homes_file::{FILE, StoredHomes},
+    observation::HomesContext,
+    table::{HomeDecision, HomesQuery, HomesResponse, HomesTable},
+};
+use crate::{peer_query, readiness, writer::now};
+
+/// Keeps this agent's homes table in sync with its peers, and records decisions in it.
+#[derive(Debug, Clone)]
+pub struct HomeManager {
+    gossip: Handle,
+    views_rx: watch::Receiver<Arc<View>>,
+    host_tx: watch::Sender<LocalHost>,
+    directory: StateDirectory,
+    table: Arc<Mutex<HomesTable>>,
+    /// The file's contents. Locked during a write, so that an older table never overwrites a newer
+    /// one.
+    stored: Arc<tokio::sync::Mutex<StoredHomes>>,
+}
+
+impl HomeManager {
+    /// Publishes the stored homes. Routing then waits until [`Self::run_sync`] has synced them.
+    pub fn new(
+        gossip: Handle,
+        views_rx: watch::Receiver<Arc<View>>,
+        host_tx: watch::Sender<LocalHost>,
+        directory: StateDirectory,
+        stored: StoredHomes,
+    ) -> Self {
+        let table = HomesTable::new(stored.clone());
+        host_tx.send_modify(|host| {
+            host.homes = table.homes().clone();
+            host.awaits_homes = true;
+        });
+        Self {
+            gossip,
+            views_rx,
+            host_tx,
+            directory,
+            table: Arc::new(Mutex::new(table)),
+            stored: Arc::new(tokio::sync::Mutex::new(stored)),
+        }
+    }
+
+    /// Returns the current table, which may be newer than the one in the latest view.
+    pub fn homes(&self) -> Arc<Homes> {
+        self.host_tx.borrow().homes.clone()
+    }
+
+    /// Responds to another agent's query for the homes table.
+    pub fn respond(&self, question: &HomesQuery) -> HomesResponse {
+        self.step(|table, seen| table.handle_query(question, seen))
+    }
+
+    /// Makes `host` the home of a service, or forgets the home. Returns the agents that have not
+    /// confirmed it, including this one if it could not store the decision. `client` is the address
+    /// of the requesting machine, or `None` for a local request.
+    ///
+    /// # Errors
+    /// If the table cannot hold the decision.
+    pub async fn decide(
+        &self,
+        service: &str,
+        host: Option<&str>,
+        reason: HomeReason,
+        client: Option<IpAddr>,
+    ) -> Result<Vec<String>, HomeError> {
+        let decision = HomeDecision {
+            service: service.to_owned(),
+            host: host.map(str::to_owned),
+            reason,
+            client,
+        };
+        let exchange = self.step(|table, seen| TableExchange::with_decision(decision, table, seen));
+        self.run(exchange).await
+    }
+
+    /// Syncs the table with the hosts that are homes. Returns those that are still members but do
+    /// not respond, as in the seconds before a failure is detected.
+    pub async fn unresponsive_homes(&self) -> Vec<String> {
+        let (homes, mut members) = (self.homes(), self.observe().sync_peers());
+        members.retain(|member| homes.hosts().any(|(_, host)| host == member.name));
+        let exchange = self.step(|table, seen| TableExchange::with_members(members, table, seen));
+        self.run(exchange).await.unwrap_or_default()
+    }
+
+    /// Names of the members whose agent version is too old to support homes.
+    pub fn older_agents(&self) -> Vec<String> {
+        self.observe().older_agents()
+    }
+
+    /// Keeps the table in sync with peers, and stores it after each change and at `shutdown`.
+    pub async fn run_sync(self, seed: u64, shutdown: CancellationToken) {
+        let compare = self.compare_when_due(seed);
+        let store = async {
+            let mut host_rx = self.host_tx.subscribe();
+            while host_rx.changed().await.is_ok() {
+                self.store().await;
+            }
+        };
+        let both = async { tokio::join!(compare, store) };
+        shutdown.run_until_cancelled(both).await;
+        lock(&self.table).origin.stopped = Some(now().wall);
+        self.store().await;
+    }
+
+    /// Stores whether this host has turned out to be a [copy](super::machine_copy).
+    pub async fn finish_copy_check(&self, is_copy: bool) {
+        {
+            let origin = &mut lock(&self.table).origin;
+            origin.is_copy = is_copy;
+            origin.former_address = None;
+        }
+        self.store().await;
+    }
+
+    fn observe(&self) -> HomesContext {
+        let view = self.views_rx.borrow().clone();
+        let members = self.gossip.members_changed().borrow().clone();
+        let address = self.host_tx.borrow().address;
+        HomesContext {
+            view,
+            members,
+            address,
+            is_detached: self.gossip.is_detached(),
+            now: now(),
+        }
+    }
+
+    /// Runs one step of a state machine. Publishes the result while holding the lock, so that an
+    /// older table is never published after a newer one.
+    fn step<T>(&self, step: impl FnOnce(&mut HomesTable, &HomesContext) -> T) -> T {
+        let mut table = lock(&self.table);
+        let result = step(&mut table, &self.observe());
+        self.publish(table.homes());
+        result
+    }
+
+    fn publish(&self, homes: &Arc<Homes>) {
+        if !Arc::ptr_eq(homes, &self.homes()) {
+            self.host_tx.send_modify(|host| host.homes = homes.clone());
+        }
+    }
+
+    /// Returns whether the table is on disk, or the agent has no state directory.
+    async fn store(&self) -> bool {
+        if self.directory.path().is_none() {
+            return true;
+        }
+        let mut stored = self.stored.lock().await;
+        let address = self.host_tx.borrow().address;
+        let Some(current) = lock(&self.table).pending_write(&stored, address) else {
+            return true;
+        };
+        let is_written = self.directory.save_json(FILE, &current).await;
+        if is_written {
+            *stored = current;
+        }
+        is_written
+    }
+
+    /// Drives `exchange` to completion and returns the result of its [`Action::Finish`]. Only an
+    /// exchange with a decision can fail.
+    async fn run(&self, mut exchange: TableExchange) -> Result<Vec<String>, HomeError> {
+        let from = self.views_rx.borrow().catalog.hostname.clone();
+        loop {
+            match exchange.poll() {
+                Action::Ask(members, question) => {
+                    let results =
+                        peer_query::query_members(&self.gossip, &from, members, &question).await;
+                    let results = results
+                        .into_iter()
+                        .map(|(member, answer)| (member, answer.ok()));
+                    self.step(|table, seen| {
+                        exchange.handle_responses(results.collect(), table, seen);
+                    });
+                }
+                Action::Store => {
+                    let is_stored = self.store().await;
+                    self.step(|table, seen| exchange.handle_stored(is_stored, table, seen));
+                }
+                Action::Finish(result) => return result,
+            }
+        }
+    }
+
+    async fn compare_when_due(&self, seed: u64) {
+        let mut views_rx = self.views_rx.clone();
+        let mut members_rx = self.gossip.members_changed();
+        // Until the join has finished, the only known members may be hosts that started together
+        // with this one.
+        if !readiness::wait_for_first_join(&mut views_rx).await {
+            return;
+        }
+        let mut agreement = HomeSync::new(seed, now().monotonic);
+        let mut reporter = Reporter::default();
+        loop {
+            if let Some(exchange) = self.step(|table, seen| agreement.handle_timeout(table, seen)) {
+                let unconfirmed = self.run(exchange).await.unwrap_or_default();
+                self.step(|table, seen| agreement.handle_exchanged(&unconfirmed, table, seen));
+                self.host_tx
+                    .send_if_modified(|host| std::mem::take(&mut host.awaits_homes));
+            }
+            members_rx.mark_unchanged();
+            let view = views_rx.borrow().clone();
+            reporter.set(self.problems(&agreement).await);
+            self.step(|table, seen| agreement.handle_change(table, seen));
+            let is_changed = |next: &Arc<View>| {
+                !Arc::ptr_eq(&next.host.homes, &view.host.homes)
+                    || !Arc::ptr_eq(&next.routes.named, &view.routes.named)
+                    || !next.catalog.departed.ptr_eq(&view.catalog.departed)
+            };
+            let due = agreement.poll_timeout().map(Into::into);
+            tokio::select! {
+                () = sleep_until_some(due), if due.is_some() => {}
+                Ok(()) = members_rx.changed() => {}
+                true = async { views_rx.wait_for(is_changed).await.is_ok() } => {}
+                else => return,
+            }
+        }
+    }
+
+    async fn problems(&self, agreement: &HomeSync) -> Vec<Problem> {
+        let (homes, seen) = (self.homes(), self.observe());
+        let needs_lost = !homes.is_empty() && seen.sync_peers().is_empty();
+        let lost = if needs_lost {
+            self.gossip.lost_members().await
+        } else {
+            Vec::new()
+        };
+        agreement.problems(&homes, &lost, &seen)
+    }
+}

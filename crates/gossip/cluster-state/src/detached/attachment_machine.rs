@@ -1,0 +1,475 @@
+//! State machine for this host's attachment: schedules reachability tests, chooses the peers, and
+//! evaluates their reports. Pure.
+//!
+//! | from | event | to |
+//! |---|---|---|
+//! | any | all reports of a round are successes | member |
+//! | any | some are | partly reached |
+//! | member, partly reached | none is | doubtful |
+//! | doubtful | none is again; for [`OUTAGE_MIN`] if a peer has ever reached this address | detached |
+//! | partly reached, doubtful | no member can be asked | member |
+//! | doubtful, detached | a lost member reports a success, see [`super::path_search`] | partly reached |
+//! | detached | it gets its first instance, and pings used to arrive | doubtful |
+//! | detached | the catalog is stale, and a host connects or [`STALE_MAX`] passes | member |
+//! | detached | no member can test it, and a backoff of [`REJOIN_BACKOFF`] has passed | member |
+//!
+//! Only positive evidence detaches: peers that this host reaches report that they cannot connect
+//! back. A partition or an overloaded host yields no report at all. One success outweighs all
+//! failures, unless the path [carries no service](AttachmentMachine::is_useless_path).
+//!
+//! The fault may also affect only one port, and detaching would then withdraw services that work.
+//! So a host with instances detaches only if no ping reaches it either, which makes the members
+//! declare it dead anyway.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
+
+use sys::backoff::Backoff;
+
+use super::{
+    observation::{AttachmentContext, Peer, ProbeCounts},
+    path_search::PathSearch,
+};
+use crate::{
+    attachment_state::Attachment::{self, Detached, Doubtful, Member, PartlyReachable},
+    reachability::{AnnouncedEndpoint, ReachReport, Reports, endpoints, has_instances},
+};
+
+/// Interval between observations: in the `Member` state, and in any other state.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL_UNREACHABLE: Duration = Duration::from_millis(500);
+/// Time between test rounds: while everything is reachable, and after a failure. Polling is needed
+/// because no event signals recovery.
+const ROUND_INTERVAL: Duration = Duration::from_secs(90);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of peers asked after a change or a failure, and before this host detaches. One peer is
+/// enough to confirm an earlier result.
+const PEERS_PER_ROUND: usize = 3;
+const PEERS_BEFORE_DETACH: usize = 8;
+/// How long all tests must fail before a previously reachable host detaches. A new host detaches
+/// after two failed tests.
+const OUTAGE_MIN: Duration = Duration::from_secs(30);
+/// How long a host stays detached without a response from any member.
+const STALE_MAX: Duration = Duration::from_secs(60);
+/// Backoff between trial attempts to rejoin gossip while no member can test this host. The members
+/// log each failed attempt.
+const REJOIN_BACKOFF: Backoff =
+    Backoff::new(Duration::from_secs(300), Duration::from_secs(24 * 3600));
+/// Maximum number of peers remembered as having reached this host.
+const REACHED_BY_MAX: usize = 256;
+
+/// An action that [`AttachmentMachine`] asks its driver to perform.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action {
+    /// Ask a peer for a reachability test, and pass the result to [`AttachmentMachine::handle_report`], even
+    /// after a timeout.
+    Ask(Peer, TestPurpose),
+    /// Prefer these members for fetching: their gossip does not arrive.
+    Follow(Vec<SocketAddr>),
+    /// Notify gossip and the follower of the new attachment state.
+    Change(Attachment),
+    /// Exchange member tables with a host that can reach this one.
+    Join(SocketAddr),
+    /// Publish these reports, replacing the previous ones.
+    Publish(Reports),
+}
+
+/// Why a reachability test was requested.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TestPurpose {
+    /// Part of the round with this number, whose reports are evaluated together.
+    Round(usize),
+    /// Part of a search for a path to lost members. Only a success has an effect.
+    Search,
+}
+
+/// The address and endpoints that a round tests. Any change triggers the next round.
+#[derive(Debug, PartialEq, Eq)]
+struct TestTargets {
+    address: SocketAddr,
+    endpoints: BTreeSet<AnnouncedEndpoint>,
+    has_instances: bool,
+}
+
+/// A round that waits for reports.
+#[derive(Debug)]
+struct TestRound {
+    peers: Vec<Peer>,
+    /// Whether the round asks only a single peer, to confirm the last result.
+    is_routine: bool,
+    outstanding: usize,
+    reports: Reports,
+}
+
+/// State machine that derives this host's [`Attachment`] from reachability tests.
+#[derive(Debug)]
+pub struct AttachmentMachine {
+    attachment: Attachment,
+    since: Instant,
+    seen: AttachmentContext,
+    seen_at: Instant,
+    stale_since: Option<Instant>,
+
+    round: Option<TestRound>,
+    round_number: usize,
+    /// The last round's targets, probe counts, reports and end time, and the delay until the next
+    /// round.
+    tested: Option<TestTargets>,
+    at_last_round: ProbeCounts,
+    reports: Reports,
+    round_ended: Instant,
+    pause: Duration,
+
+    /// Peers that have connected to the present address since this host last detached.
+    reached_by: BTreeSet<String>,
+    at_last_ping: ProbeCounts,
+    /// Whether no ping reached this host while it last took part in gossip.
+    is_one_way: bool,
+    trials: Backoff,
+    trial_after: Duration,
+    search: PathSearch,
+    actions: VecDeque<Action>,
+}
+
+impl AttachmentMachine {
+    /// Starts as a member.
+    pub fn new(seen: AttachmentContext, now: Instant) -> Self {
+        Self {
+            attachment: Member,
+            since: now,
+            seen,
+            seen_at: now,
+            stale_since: None,
+            round: None,
+            round_number: 0,
+            tested: None,
+            at_last_round: ProbeCounts::default(),
+            reports: Reports::new(),
+            round_ended: now,
+            pause: Duration::ZERO,
+            reached_by: BTreeSet::new(),
+            at_last_ping: ProbeCounts::default(),
+            is_one_way: false,
+            trials: REJOIN_BACKOFF,
+            trial_after: Duration::ZERO,
+            search: PathSearch::default(),
+            actions: VecDeque::new(),
+        }
+    }
+
+    /// The current attachment state.
+    pub fn attachment(&self) -> Attachment {
+        self.attachment
+    }
+
+    /// Returns the next action. Poll until `None` after every input.
+    pub fn poll(&mut self) -> Option<Action> {
+        self.actions.pop_front()
+    }
+
+    /// Time of the next call to [`AttachmentMachine::handle_timeout`].
+    pub fn poll_timeout(&self) -> Instant {
+        match self.attachment {
+            Member => self.seen_at + CHECK_INTERVAL,
+            _ => self.seen_at + CHECK_INTERVAL_UNREACHABLE,
+        }
+    }
+
+    /// Handles a new observation, and starts the tests that are due.
+    pub fn handle_timeout(&mut self, seen: AttachmentContext, now: Instant) {
+        let is_called = seen.counts.exchanges != self.seen.counts.exchanges;
+        self.observe(seen, now);
+        if self.attachment == Detached && self.must_attach(is_called, now) {
+            self.start_over(Member, now);
+        } else if self.round.is_none() {
+            self.start_round_if_due(now);
+        }
+        for peer in self
+            .search
+            .peers_due(&self.seen, self.attachment == Member, now)
+        {
+            self.actions
+                .push_back(Action::Ask(peer, TestPurpose::Search));
+        }
+    }
+
+    /// Handles the result of an [`Action::Ask`]; `None` if the peer did not respond.
+    pub fn handle_report(
+        &mut self,
+        peer: Peer,
+        purpose: TestPurpose,
+        report: Option<ReachReport>,
+        now: Instant,
+    ) {
+        let report = report.filter(|report| self.seen.accepts(&peer, report));
+        match (purpose, &mut self.round) {
+            (TestPurpose::Round(number), Some(round)) if number == self.round_number => {
+                round.outstanding -= 1;
+                round
+                    .reports
+                    .extend(report.map(|report| (peer.name, report)));
+                self.end_round_if_complete(now);
+            }
+            (TestPurpose::Round(_), _) => {}
+            (TestPurpose::Search, _) => {
+                if let Some(report) = report.filter(ReachReport::is_success) {
+                    self.handle_path_found(&peer, &report, now);
+                }
+            }
+        }
+    }
+
+    fn observe(&mut self, seen: AttachmentContext, now: Instant) {
+        if seen.address != self.seen.address {
+            self.reached_by.clear();
+            self.reports.clear();
+            self.round = None;
+        }
+        if seen.counts.pings != self.at_last_ping.pings || self.attachment == Detached {
+            self.at_last_ping = seen.counts;
+        }
+        self.stale_since = (!seen.is_current).then(|| self.stale_since.unwrap_or(now));
+        self.seen = seen;
+        self.seen_at = now;
+    }
+
+    /// Whether a detached host must rejoin gossip without a successful test.
+    fn must_attach(&self, is_called: bool, now: Instant) -> bool {
+        match self.stale_since {
+            Some(since) => is_called || now >= since.max(self.since) + STALE_MAX,
+            None => now >= self.since + self.trial_after && !self.seen.is_testable_when_detached(),
+        }
+    }
+
+    /// Joins a host that reached this one during a path search.
+    fn handle_path_found(&mut self, peer: &Peer, report: &ReachReport, now: Instant) {
+        if self.is_useless_path(&peer.name, report) {
+            return;
+        }
+        self.note_success(&peer.name);
+        if !self.attachment.receives_gossip() {
+            self.start_over(PartlyReachable, now);
+        }
+        self.actions.push_back(Action::Join(peer.address));
+    }
+
+    /// Changes the attachment without a round, and drops the results of the rounds so far.
+    fn start_over(&mut self, attachment: Attachment, now: Instant) {
+        self.round = None;
+        self.tested = None;
+        self.reports.clear();
+        self.set_attachment(attachment, now);
+        self.actions.push_back(Action::Publish(Reports::new()));
+    }
+
+    fn start_round_if_due(&mut self, now: Instant) {
+        let catalog = &self.seen.catalog;
+        let subjects = Some(TestTargets {
+            address: self.seen.address,
+            endpoints: endpoints(catalog, &catalog.hostname),
+            has_instances: self.seen.has_instances(),
+        });
+        let is_same = self.tested == subjects;
+        let is_accused = self.seen.counts.refutations != self.at_last_round.refutations;
+        let pause = match (is_same, is_accused) {
+            // Instances may change constantly, so keep a minimum delay.
+            (false, _) => self.pause.min(CHECK_INTERVAL / 2),
+            (true, true) => self.pause.min(RETRY_INTERVAL),
+            (true, false) => self.pause,
+        };
+        if now >= self.round_ended + pause {
+            self.tested = subjects;
+            self.at_last_round = self.seen.counts;
+            self.start_round(is_same && !is_accused && self.attachment == Member, now);
+        }
+    }
+
+    fn start_round(&mut self, is_routine: bool, now: Instant) {
+        let peers = self.choose_peers(is_routine);
+        self.round_number += usize::from(!peers.is_empty());
+        let purpose = TestPurpose::Round(self.round_number);
+        let requests = peers.iter().map(|peer| Action::Ask(peer.clone(), purpose));
+        self.actions.extend(requests);
+        self.round = Some(TestRound {
+            outstanding: peers.len(),
+            peers,
+            is_routine,
+            reports: Reports::new(),
+        });
+        self.end_round_if_complete(now);
+    }
+
+    /// Returns the peers for the next round. Equally suitable members are used round-robin.
+    fn choose_peers(&self, is_routine: bool) -> Vec<Peer> {
+        let mut peers = Vec::from_iter(self.seen.testers(self.attachment == Detached));
+        let first = self.round_number.checked_rem(peers.len());
+        peers.rotate_left(first.unwrap_or_default());
+        let is_needed = |peer: &Peer| {
+            self.seen.has_instances() || has_instances(&self.seen.catalog, &peer.name)
+        };
+        let count = match self.attachment {
+            Member if is_routine => 1,
+            Member => PEERS_PER_ROUND,
+            // One peer of each side is asked again, so that the state lasts as long as its cause.
+            PartlyReachable => {
+                for result in [true, false] {
+                    let at = peers
+                        .iter()
+                        .position(|peer| self.last_result(peer) == Some(result));
+                    if let Some(at) = at {
+                        peers[..=at].rotate_right(1);
+                    }
+                }
+                PEERS_PER_ROUND
+            }
+            // Prefer peers whose success would count and is likely.
+            Doubtful => {
+                peers.sort_by_key(|peer| (!is_needed(peer), !self.reached_by.contains(&peer.name)));
+                PEERS_BEFORE_DETACH
+            }
+            Detached if self.seen.has_instances() => PEERS_PER_ROUND,
+            // A laptop stays in this state permanently, so it has to be cheap.
+            Detached => {
+                peers.sort_by_key(|peer| !is_needed(peer));
+                1
+            }
+        };
+        peers.truncate(count);
+        peers
+    }
+
+    fn end_round_if_complete(&mut self, now: Instant) {
+        let Some(round) = self.round.take_if(|round| round.outstanding == 0) else {
+            return;
+        };
+        let has_asked = !round.peers.is_empty();
+        if round.is_routine && has_asked && !self.is_confirmed_by(&round.reports) {
+            return self.start_round(false, now);
+        }
+        self.record_reports(round.reports);
+        let (before, next) = (self.attachment, self.next_attachment(has_asked, now));
+        // A host in gossip misses only these peers' changes. A detached host may follow any member.
+        let has_failed = |peer: &&Peer| next != Detached && self.last_result(peer) == Some(false);
+        let unreaching = round.peers.iter().filter(has_failed);
+        let unreaching = unreaching.map(|peer| peer.address).collect();
+        self.actions.push_back(Action::Follow(unreaching));
+        self.set_attachment(next, now);
+        // Without a report, the previous result stands. A broken path is forgotten once its peer is
+        // gone.
+        if !self.reports.is_empty() || before == PartlyReachable {
+            self.actions
+                .push_back(Action::Publish(self.reports.clone()));
+        }
+        let is_flawless = !self.reports.is_empty() && !self.has_unreachable_instances();
+        self.round_ended = now;
+        self.pause = match (before, self.attachment) {
+            (_, Member) if is_flawless => ROUND_INTERVAL,
+            (_, Member) if !has_asked => Duration::ZERO,
+            // The same instances stay unreachable, and the test of each costs packets.
+            (_, Member) if round.is_routine => {
+                (3 * self.pause).clamp(RETRY_INTERVAL, ROUND_INTERVAL)
+            }
+            (Member, Doubtful) if self.reached_by.is_empty() => CHECK_INTERVAL,
+            _ => RETRY_INTERVAL,
+        };
+    }
+
+    /// Whether a peer reaches the gossip address, and finds unreachable instances only if some are known.
+    fn is_confirmed_by(&self, reports: &Reports) -> bool {
+        let has_none = !self.has_unreachable_instances();
+        let mut reports = reports.values();
+        reports.any(|report| report.is_success() && report.instances.is_empty() == has_none)
+    }
+
+    fn has_unreachable_instances(&self) -> bool {
+        let mut reports = self.reports.values();
+        reports.any(|report| !report.instances.is_empty())
+    }
+
+    /// Replaces the stored reports with the relevant reports of a round.
+    fn record_reports(&mut self, reports: Reports) {
+        let is_one_way = self.seen.counts.show_one_way_path(&self.at_last_ping);
+        self.reports = reports.clone();
+        if self.attachment != Detached {
+            // Some member must be able to detect when the fault ends. Go Sidecars cannot, and they
+            // also send no pings for a while after an address change.
+            let is_testable = !self.reports.is_empty() && self.seen.is_testable_when_detached();
+            self.is_one_way = is_one_way && is_testable;
+        }
+        let has_peers = self.seen.members.len() > 1;
+        if self.reports.is_empty() && is_one_way && has_peers {
+            let reason = "members answer this host, and none of their pings arrives";
+            let report = ReachReport::new(self.seen.address, Some(reason.to_owned()), None);
+            self.reports.insert("all members".to_owned(), report);
+        }
+        for (peer, report) in reports.iter().filter(|(_, report)| report.is_success()) {
+            if self.is_useless_path(peer, report) {
+                self.reports.remove(peer);
+            } else {
+                self.note_success(peer);
+            }
+        }
+    }
+
+    /// Returns whether a peer could connect in the last round, if it has reported.
+    fn last_result(&self, peer: &Peer) -> Option<bool> {
+        self.reports.get(&peer.name).map(ReachReport::is_success)
+    }
+
+    fn note_success(&mut self, peer: &str) {
+        if self.reached_by.len() >= REACHED_BY_MAX {
+            self.reached_by.pop_last();
+        }
+        self.reached_by.insert(peer.to_owned());
+    }
+
+    /// Whether a working path has no instance at either end, while the instances are on a host that
+    /// has never reached this one. Laptops behind one NAT would otherwise keep each other in a
+    /// cluster that declares them dead over and over.
+    fn is_useless_path(&self, peer: &str, report: &ReachReport) -> bool {
+        let is_beyond_nat = |(name, report): (&String, &ReachReport)| {
+            !report.is_success()
+                && !self.reached_by.contains(name)
+                && self.seen.is_from_host_with_instances(name, report)
+        };
+        !self.seen.has_instances()
+            && !self.seen.is_from_host_with_instances(peer, report)
+            && self.seen.is_current
+            && self.reports.iter().any(is_beyond_nat)
+    }
+
+    /// Returns the state that follows from the recorded reports.
+    fn next_attachment(&self, has_asked: bool, now: Instant) -> Attachment {
+        let has_success = self.reports.values().any(ReachReport::is_success);
+        let has_failure = !self.reports.values().all(ReachReport::is_success);
+        let may_be_detached = !self.seen.has_instances() || self.is_one_way;
+        let is_lasting = self.reached_by.is_empty() || now >= self.since + OUTAGE_MIN;
+        match self.attachment {
+            _ if has_success && has_failure => PartlyReachable,
+            _ if has_success => Member,
+            Detached if may_be_detached => Detached,
+            Detached => Doubtful,
+            Doubtful if has_failure && may_be_detached && is_lasting => Detached,
+            _ if has_failure => Doubtful,
+            // Older agents do not test a host that they list as dead.
+            unchanged if has_asked => unchanged,
+            _ => Member,
+        }
+    }
+
+    fn set_attachment(&mut self, next: Attachment, now: Instant) {
+        if next == self.attachment {
+            return;
+        }
+        self.attachment = next;
+        self.since = now;
+        if next == Detached {
+            self.trial_after = self.trials.next_delay();
+            self.reached_by.clear();
+        }
+        self.actions.push_back(Action::Change(next));
+    }
+}

@@ -1,0 +1,178 @@
+//! Selects the member from which a detached host fetches changes. Pure.
+
+use std::net::SocketAddr;
+
+use memberlist::Member;
+use rand::{Rng, seq::IndexedRandom as _};
+
+use crate::member_meta::{Feature, Kind, MemberMeta};
+
+/// How changes can be fetched from a member, best method first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FetchProtocol {
+    /// An agent with a [`crate::detached::change_feed`].
+    Feed,
+    /// An older agent, which supports only the comparison of digest roots.
+    Roots,
+    /// A Go Sidecar, or a seed of unknown kind.
+    WholeState,
+}
+
+/// A host that may be followed.
+pub type Candidate = (SocketAddr, FetchProtocol);
+
+/// The members that may be followed.
+#[derive(Debug)]
+pub struct Candidates {
+    all: Vec<Candidate>,
+    suitable: Vec<Candidate>,
+}
+
+impl Candidates {
+    /// Collects the members other than `us`. If any of them are `preferred`, only those are
+    /// suitable.
+    pub fn new(us: &str, members: &[Member], preferred: &[SocketAddr]) -> Self {
+        let others = members.iter().filter(|member| member.name != us);
+        let all = Vec::from_iter(others.filter_map(|member| {
+            let meta = MemberMeta::parse(&member.meta);
+            let protocol = match meta.kind {
+                _ if meta.supports(Feature::DetachedHosts) => FetchProtocol::Feed,
+                Kind::Ours => FetchProtocol::Roots,
+                Kind::Go => FetchProtocol::WholeState,
+                Kind::Foreign => return None,
+            };
+            Some((member.addr, protocol))
+        }));
+        let is_preferred = |(address, _): &Candidate| preferred.contains(address);
+        let mut suitable = all.clone();
+        if all.iter().any(is_preferred) {
+            suitable.retain(is_preferred);
+        }
+        Self { all, suitable }
+    }
+}
+
+/// Selects the member to follow, based on the sources used so far.
+#[derive(Debug, Default)]
+pub struct SourceSelector {
+    last: Option<SocketAddr>,
+    /// Number of sources selected since the last reply.
+    attempts: u32,
+    /// The largest member list that the current source has reported.
+    known: Vec<Candidate>,
+    /// A member that the last source lost contact with; it is tried next.
+    witness: Option<Candidate>,
+}
+
+impl SourceSelector {
+    /// Chooses a random member of the best kind, other than the last one. After several failures in a row, all kinds and the
+    /// seeds are candidates: the table may be outdated.
+    pub fn choose(
+        &mut self,
+        members: Candidates,
+        seeds: &[SocketAddr],
+        rng: &mut impl Rng,
+    ) -> Option<Candidate> {
+        self.attempts = self.attempts.saturating_add(1);
+        // Do not cross-check this member in turn: the host would alternate between the halves of a
+        // split cluster.
+        if let Some(witness) = self.witness.take() {
+            self.known.clear();
+            self.last = Some(witness.0);
+            return Some(witness);
+        }
+        self.known.clone_from(&members.all);
+        let mut candidates = members.all;
+        if self.attempts > 2 || candidates.is_empty() {
+            for address in seeds.iter().copied().chain(self.last) {
+                if candidates.iter().all(|(known, _)| *known != address) {
+                    candidates.push((address, FetchProtocol::WholeState));
+                }
+            }
+        } else {
+            candidates = members.suitable;
+            let best = candidates.iter().map(|(_, protocol)| *protocol).min();
+            candidates.retain(|(_, protocol)| Some(*protocol) == best);
+        }
+        if candidates.len() > 1 {
+            candidates.retain(|(address, _)| Some(*address) != self.last);
+        }
+        let chosen = *candidates.choose(rng)?;
+        self.last = Some(chosen.0);
+        Some(chosen)
+    }
+
+    /// Handles the member list after a reply from `source`. Returns whether to keep following it.
+    pub fn should_keep(
+        &mut self,
+        source: Candidate,
+        members: Candidates,
+        rng: &mut impl Rng,
+    ) -> bool {
+        self.attempts = 1;
+        if has_better_source(source, &members.suitable) {
+            return false;
+        }
+        if 2 * members.all.len() <= self.known.len() {
+            // The source may be the one that is cut off, or expelled.
+            self.known.retain(|member| !members.all.contains(member));
+            self.witness = self.known.choose(rng).copied();
+        } else if members.all.len() >= self.known.len() {
+            self.known = members.all;
+        }
+        self.witness.is_none()
+    }
+}
+
+/// Whether one of `members` is a better source: it has a better protocol, or the current source is
+/// not among them.
+fn has_better_source((address, protocol): Candidate, members: &[Candidate]) -> bool {
+    let is_missing = members.iter().all(|(other, _)| *other != address);
+    let mut protocols = members.iter().map(|(_, protocol)| *protocol);
+    protocols.any(|other| is_missing || other < protocol)
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::SeedableRng as _;
+
+    use super::*;
+
+    fn member(number: u8, protocol: FetchProtocol) -> Candidate {
+        (([10, 0, 0, number], 7946).into(), protocol)
+    }
+
+    fn members(count: u8) -> Candidates {
+        let all = Vec::from_iter((0..count).map(|number| member(number, FetchProtocol::Feed)));
+        let suitable = all.clone();
+        Candidates { all, suitable }
+    }
+
+    #[test]
+    fn source_that_loses_half_of_the_members_is_doubted() {
+        let rng = &mut rand_pcg::Pcg64Mcg::seed_from_u64(1);
+        let mut choice = SourceSelector::default();
+        let source = choice.choose(members(1), &[], rng).unwrap();
+        let kept = [1, 4, 3, 2].map(|count| choice.should_keep(source, members(count), rng));
+        assert_eq!(kept, [true, true, true, false]);
+        let witness = choice.choose(members(2), &[], rng).unwrap();
+        assert!(members(4).all[2..].contains(&witness));
+    }
+
+    #[test]
+    fn source_yields_to_a_better_protocol_and_after_it_has_left() {
+        assert!(!has_better_source(
+            member(0, FetchProtocol::Feed),
+            &members(2).all
+        ));
+        assert!(has_better_source(
+            member(0, FetchProtocol::Roots),
+            &members(2).all
+        ));
+        assert!(has_better_source(
+            member(9, FetchProtocol::Feed),
+            &members(2).all
+        ));
+        assert!(!has_better_source(member(9, FetchProtocol::Feed), &[]));
+    }
+}

@@ -1,0 +1,114 @@
+//! Selects the hosts that grant the lock of a job. Pure.
+//!
+//! The hosts with the data of the job's dependencies have to grant it: a job that cannot reach them
+//! cannot work either, so only one side of a partition runs it. But a project may have no data, and
+//! its data appears at the first deploy and may move. So the first members by name grant every lock
+//! too, and two hosts that disagree about where the data is still ask a common one.
+
+use std::collections::BTreeMap;
+
+use routes::View;
+
+/// Number of members that grant every lock. At least one of them still knows a lock after two
+/// others have joined or failed.
+const COMMON_GRANTORS: usize = 3;
+
+/// The hosts to ask for one lock, by name. All hosts ask in this order, so two of them never wait for each other.
+pub(super) type Grantors = BTreeMap<String, GrantorRole>;
+
+/// Whether each member supports locks, by name.
+pub(super) type LockSupport = BTreeMap<String, bool>;
+
+/// Why a host is asked for a lock, and whether it must respond.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum GrantorRole {
+    /// The host has the data of this service, and must respond.
+    Home(String),
+    /// The host must respond, since there is no home to grant the lock.
+    Required,
+    /// The host need not respond, but a rejection from it counts.
+    Optional,
+}
+
+/// Selects the grantors of a lock. `homes` pairs each service with the host that has its data.
+/// Hosts whose agent is too old are skipped.
+pub(super) fn choose<'a>(
+    homes: impl IntoIterator<Item = (&'a str, &'a str)>,
+    members: &LockSupport,
+) -> Grantors {
+    let mut grantors = Grantors::new();
+    for (service, host) in homes {
+        if members.get(host) != Some(&false) {
+            grantors.insert(host.to_owned(), GrantorRole::Home(service.to_owned()));
+        }
+    }
+    let role = match grantors.is_empty() {
+        true => GrantorRole::Required,
+        false => GrantorRole::Optional,
+    };
+    let granting = members.iter().filter(|(_, grants)| **grants);
+    for (host, _) in granting.take(COMMON_GRANTORS) {
+        grantors.entry(host.clone()).or_insert_with(|| role.clone());
+    }
+    grantors
+}
+
+/// Returns the host that has a service's data, even if it is dead. A service now running without
+/// data has no home, even if it once had one.
+pub(super) fn home<'a>(view: &'a View, service: &str) -> Option<&'a str> {
+    let Some(named) = view.routes.named.get(service) else {
+        return view.host.homes.host_of(service);
+    };
+    let host = named.home.as_ref().or_else(|| named.data_hosts.first());
+    host.map(String::as_str)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Members in capitals have old agents.
+    fn choose(homes: &[(&str, &str)], members: &str) -> Grantors {
+        let members = members.split(' ');
+        let members = members.map(|name| (name.to_owned(), name == name.to_lowercase()));
+        super::choose(homes.iter().copied(), &members.collect())
+    }
+
+    fn required(grantors: &Grantors) -> Vec<&str> {
+        let hosts = grantors.iter();
+        let required = hosts.filter(|(_, role)| **role != GrantorRole::Optional);
+        required.map(|(host, _)| host.as_str()).collect()
+    }
+
+    #[test]
+    fn every_host_with_data_has_to_answer_even_if_it_is_no_member() {
+        let grantors = choose(&[("db", "e"), ("files", "dead")], "a b c d e");
+        assert!(grantors.keys().eq(["a", "b", "c", "dead", "e"]));
+        assert_eq!(required(&grantors), ["dead", "e"]);
+    }
+
+    #[test]
+    fn without_data_the_first_members_have_to_answer() {
+        assert_eq!(required(&choose(&[], "OLD a b c d")), ["a", "b", "c"]);
+        assert_eq!(required(&choose(&[], "a")), ["a"]);
+    }
+
+    #[test]
+    fn old_agent_with_the_data_blocks_no_job() {
+        let grantors = choose(&[("db", "OLD")], "OLD a b");
+        assert_eq!(required(&grantors), ["a", "b"]);
+    }
+
+    #[test]
+    fn hosts_that_differ_about_data_and_members_ask_a_common_host() {
+        let first = choose(&[("db", "x")], "a b c d e x y");
+        for second in [
+            choose(&[], "a b c d e x y"),
+            choose(&[("db", "y")], "c d e x y"),
+            choose(&[], "0 1 a b c d e x y"),
+        ] {
+            let mut hosts = first.keys();
+            assert!(hosts.any(|host| second.contains_key(host)));
+        }
+    }
+}

@@ -1,0 +1,332 @@
+//! Tracks open route confirmation requests, both this host's and its peers'. Pure.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::{Duration, Instant},
+};
+
+use catalog::{ExpiryPolicy, Snapshot};
+use sys::backoff::Backoff;
+
+use super::{AckResult, AckSubject, Confirmation, ExpectedRecord, RoutedState, StoredRecord};
+use crate::drains::InstanceKey;
+
+/// Backoff before a request is repeated.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(4));
+/// Maximum number of requests per burst, and the time between bursts. Limited because all responses
+/// return to this host.
+const BURST_REQUESTS_MAX: usize = 64;
+const BURST_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum number of concurrent confirmation queries. Further ones finish immediately, unconfirmed.
+const QUERIES_MAX: usize = 64;
+/// Maximum unanswered requests of peers; beyond that the oldest is dropped.
+const PENDING_ACKS_MAX: usize = 1024;
+/// Lifetime of an unanswered request. A peer that still waits repeats it.
+const PENDING_ACK_LIFESPAN: Duration = Duration::from_secs(10);
+
+/// The other members involved in a confirmation query. By default there are none.
+#[derive(Debug, Default)]
+pub(crate) struct AckPeers {
+    to_ask: Vec<String>,
+    /// Members that do not support the request.
+    not_asked: Vec<String>,
+}
+
+impl AckPeers {
+    /// Collects all other members. `supports` tells whether an agent supports routing
+    /// confirmations.
+    pub(crate) fn all(
+        snapshot: &Snapshot,
+        subject: &AckSubject,
+        supports: impl Fn(&str) -> bool,
+    ) -> Self {
+        let is_routing = matches!(subject, AckSubject::Routing(_));
+        let mut peers = Self::default();
+        for (name, upkeep) in &snapshot.members {
+            if **name == *snapshot.hostname {
+                continue;
+            }
+            let name = name.to_string();
+            if *upkeep == ExpiryPolicy::Membership && (!is_routing || supports(&name)) {
+                peers.to_ask.push(name);
+            } else {
+                peers.not_asked.push(name);
+            }
+        }
+        peers
+    }
+}
+
+/// This host's query asking all agents to confirm a routing change.
+#[derive(Debug)]
+struct AckQuery {
+    subject: AckSubject,
+    began: Instant,
+    until: Instant,
+    /// Set once the subject is final; then the requests start.
+    is_asked: bool,
+    /// Agents that have not responded, each with the time of the next request and its backoff.
+    unanswered: BTreeMap<String, (Instant, Backoff)>,
+    /// The result so far.
+    applied: AckResult,
+}
+
+/// A peer's request, to be answered once the data plane has applied the records.
+#[derive(Debug)]
+struct PendingAck {
+    to: String,
+    number: u64,
+    expected: Vec<ExpectedRecord>,
+    /// Expiry of the request.
+    until: Instant,
+    /// The first snapshot that meets the request.
+    version: Option<u64>,
+}
+
+/// A message to send, or a result.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum AckOutput {
+    /// Ask a host for its confirmation.
+    Request {
+        /// Name of the host.
+        to: String,
+        /// ID of the confirmation query.
+        number: u64,
+        /// What the host has to confirm.
+        subject: AckSubject,
+    },
+    /// Confirm a peer's request.
+    Confirm {
+        /// Name of the peer.
+        to: String,
+        /// ID of the peer's confirmation query.
+        number: u64,
+    },
+    /// Report the result of a confirmation query.
+    Done {
+        /// ID of the confirmation query.
+        number: u64,
+        /// The result.
+        applied: AckResult,
+    },
+}
+
+/// All of this host's confirmation queries, and the pending requests from peers.
+#[derive(Debug, Default)]
+pub(crate) struct RouteAcks {
+    queries: BTreeMap<u64, AckQuery>,
+    pending_acks: VecDeque<PendingAck>,
+    routed: RoutedState,
+    next_burst: Option<Instant>,
+}
+
+impl RouteAcks {
+    /// Starts a confirmation query that covers this host (`us`) and `peers`.
+    pub(crate) fn start_query(
+        &mut self,
+        number: u64,
+        subject: AckSubject,
+        within: Duration,
+        us: &str,
+        peers: AckPeers,
+        now: Instant,
+    ) {
+        let mut unanswered = BTreeMap::new();
+        // Nothing is sent to this host itself.
+        unanswered.insert(us.to_owned(), (now + within, BACKOFF));
+        for name in peers.to_ask {
+            unanswered.insert(name, (now, BACKOFF));
+        }
+        let has_room = self.queries.len() < QUERIES_MAX;
+        let inquiry = AckQuery {
+            subject,
+            began: now,
+            until: if has_room { now + within } else { now },
+            is_asked: false,
+            unanswered,
+            applied: AckResult {
+                not_asked: peers.not_asked,
+                ..AckResult::default()
+            },
+        };
+        self.queries.insert(number, inquiry);
+    }
+
+    /// Cancels a confirmation query whose result is no longer needed.
+    pub(crate) fn cancel(&mut self, number: u64) {
+        self.queries.remove(&number);
+        self.pending_acks.retain(|pending| pending.number != number);
+    }
+
+    /// Handles a peer's request to confirm records.
+    pub(crate) fn request_received(
+        &mut self,
+        to: &str,
+        number: u64,
+        expected: Vec<ExpectedRecord>,
+        now: Instant,
+    ) {
+        let until = now + PENDING_ACK_LIFESPAN;
+        let mut pending_acks = self.pending_acks.iter_mut();
+        if let Some(ack) = pending_acks.find(|ack| ack.number == number && ack.to == to) {
+            ack.until = until;
+            return;
+        }
+        if self.pending_acks.len() >= PENDING_ACKS_MAX {
+            self.pending_acks.pop_front();
+        }
+        self.pending_acks.push_back(PendingAck {
+            to: to.to_owned(),
+            number,
+            expected,
+            until,
+            version: None,
+        });
+    }
+
+    /// Handles a peer's confirmation.
+    pub(crate) fn handle_confirmation(&mut self, from: &str, number: u64, now: Instant) {
+        if let Some(inquiry) = self.queries.get_mut(&number)
+            && inquiry.unanswered.remove(from).is_some()
+        {
+            inquiry.applied.confirmed.push(Confirmation {
+                host: from.to_owned(),
+                after: now.saturating_duration_since(inquiry.began),
+            });
+        }
+    }
+
+    /// Records the routes that the data plane has applied.
+    pub(crate) fn set_routed_state(&mut self, routed: RoutedState) {
+        self.routed = routed;
+    }
+
+    /// The routes that the data plane has applied.
+    pub(crate) fn routed_state(&self) -> &RoutedState {
+        &self.routed
+    }
+
+    /// Returns the messages that are due. `settled` returns the record of
+    /// an own instance once it has its final status; `lookup` returns any record.
+    pub(crate) fn poll(
+        &mut self,
+        snapshot: &Snapshot,
+        settled: impl Fn(&str) -> Option<ExpectedRecord>,
+        lookup: impl Fn(&InstanceKey) -> Option<StoredRecord>,
+        now: Instant,
+    ) -> Vec<AckOutput> {
+        if self.queries.is_empty() && self.pending_acks.is_empty() {
+            return Vec::new();
+        }
+        let mut outputs = Vec::new();
+        let us = &*snapshot.hostname;
+        self.send_requests(snapshot, settled, now, &mut outputs);
+        let routed = self.routed.version;
+        self.pending_acks.retain_mut(|pending| {
+            let mut records = pending.expected.iter();
+            if !records.all(|expected| expected.is_met(lookup(&expected.key))) {
+                pending.version = None;
+            } else if pending.version.is_none() {
+                pending.version = Some(snapshot.version);
+            }
+            if pending.version.is_some_and(|version| version <= routed) {
+                let (to, number) = (pending.to.clone(), pending.number);
+                outputs.push(AckOutput::Confirm { to, number });
+                return false;
+            }
+            now < pending.until
+        });
+        outputs.retain(|output| match output {
+            AckOutput::Confirm { to, number } if to == us => {
+                self.handle_confirmation(us, *number, now);
+                false
+            }
+            _ => true,
+        });
+        self.finish_queries(us, now, &mut outputs);
+        outputs
+    }
+
+    fn send_requests(
+        &mut self,
+        snapshot: &Snapshot,
+        settled: impl Fn(&str) -> Option<ExpectedRecord>,
+        now: Instant,
+        outputs: &mut Vec<AckOutput>,
+    ) {
+        let us = &*snapshot.hostname;
+        let mut room = match self.next_burst {
+            Some(next) if now < next => 0,
+            _ => BURST_REQUESTS_MAX,
+        };
+        for (number, inquiry) in &mut self.queries {
+            inquiry
+                .unanswered
+                .retain(|name, _| snapshot.members.contains_key(name.as_str()));
+            if !inquiry.is_asked {
+                let expected = match &inquiry.subject {
+                    AckSubject::OwnRecord(id) => settled(id).map(|expected| vec![expected]),
+                    AckSubject::Routing(routing) => Some(routing.expected()),
+                };
+                let Some(expected) = expected else {
+                    continue;
+                };
+                inquiry.is_asked = true;
+                self.pending_acks.push_back(PendingAck {
+                    to: us.to_owned(),
+                    number: *number,
+                    expected,
+                    // The request to this host itself is not repeated.
+                    until: inquiry.until,
+                    version: None,
+                });
+            }
+            for (name, (at, backoff)) in &mut inquiry.unanswered {
+                if room == 0 {
+                    break;
+                }
+                if *name != us && *at <= now {
+                    *at = now + backoff.next_delay();
+                    room -= 1;
+                    self.next_burst = Some(now + BURST_INTERVAL);
+                    outputs.push(AckOutput::Request {
+                        to: name.clone(),
+                        number: *number,
+                        subject: inquiry.subject.clone(),
+                    });
+                }
+            }
+        }
+    }
+
+    /// Finishes the queries that have all responses or have timed out.
+    fn finish_queries(&mut self, us: &str, now: Instant, outputs: &mut Vec<AckOutput>) {
+        let over = self.queries.extract_if(.., |_, inquiry| {
+            inquiry.unanswered.is_empty() || inquiry.until <= now
+        });
+        for (number, inquiry) in over {
+            self.pending_acks
+                .retain(|pending| pending.to != us || pending.number != number);
+            let mut applied = inquiry.applied;
+            applied.unconfirmed.extend(inquiry.unanswered.into_keys());
+            applied.unconfirmed.sort_unstable();
+            applied.confirmed.sort_unstable();
+            outputs.push(AckOutput::Done { number, applied });
+        }
+    }
+
+    /// Time of the next [`RouteAcks::poll`] without an event.
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        let inquiries = self.queries.values().flat_map(|inquiry| {
+            let due = inquiry.unanswered.values().map(|request| request.0).min();
+            let due = due.filter(|_| inquiry.is_asked);
+            let due = due.map(|at| self.next_burst.map_or(at, |burst| at.max(burst)));
+            [Some(inquiry.until), due]
+        });
+        let pending = self.pending_acks.iter().map(|pending| pending.until).min();
+        inquiries.chain([pending]).flatten().min()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,113 @@
+//! Route confirmation queries: asks all agents to confirm that their routes reflect a change, and
+//! responds to their queries.
+
+use std::time::Duration;
+
+use catalog::Now;
+use rand::RngExt as _;
+
+use super::{Action, ClusterMachine};
+use crate::{
+    route_ack::{AckOutput, AckPeers, AckSubject, ExpectedRecord, RoutedState, StoredRecord},
+    sync::anti_entropy,
+};
+
+impl ClusterMachine {
+    /// Starts asking all agents for confirmations. The result is an [`Action::Applied`] with the
+    /// returned number, after `within` at the latest.
+    ///
+    /// No confirmation reaches a detached host, so it asks only itself. The exception is a wait for
+    /// its own instances to be routed, including after an undrain. That wait must fail, or a deploy
+    /// would go on to stop the instances that the cluster uses.
+    pub fn start_ack_query(
+        &mut self,
+        subject: AckSubject,
+        within: Duration,
+        is_detached: bool,
+        own: Now,
+    ) -> u64 {
+        let now = self.cluster_now(own);
+        let number = self.rng.random();
+        let supports = |name: &str| self.routing_ack_peers.contains(name);
+        let snapshot = self.replica.snapshot();
+        let peers = if is_detached && !subject.needs_routes_here(snapshot) {
+            AckPeers::default()
+        } else {
+            AckPeers::all(snapshot, &subject, supports)
+        };
+        self.route_acks.start_query(
+            number,
+            subject,
+            within,
+            &snapshot.hostname,
+            peers,
+            now.monotonic,
+        );
+        self.send_acks(now);
+        number
+    }
+
+    /// Cancels a confirmation query whose result is no longer needed.
+    pub fn cancel_ack_query(&mut self, number: u64) {
+        self.route_acks.cancel(number);
+    }
+
+    /// Records the routes that the data plane has applied.
+    pub fn set_routed_state(&mut self, routed: RoutedState, own: Now) {
+        let now = self.cluster_now(own);
+        self.route_acks.set_routed_state(routed);
+        self.send_acks(now);
+    }
+
+    /// Sends due requests and confirmations about records and routes.
+    pub(super) fn send_acks(&mut self, now: Now) {
+        let replica = &self.replica;
+        let settled = |id: &str| Some(ExpectedRecord::from_record(replica.final_record(id)?, None));
+        let routed = self.route_acks.routed_state().clone();
+        let lookup = |(host, id): &(String, String)| {
+            let record = replica.record(host, id)?;
+            Some(StoredRecord {
+                stamp: record.updated,
+                is_alive: replica.snapshot().service(host, id)?.is_alive(),
+                is_left_out: routed.leaves_out(record),
+                has_ports: routed.serves_ports(record),
+            })
+        };
+        let outputs = self
+            .route_acks
+            .poll(replica.snapshot(), settled, lookup, now.monotonic);
+        for output in outputs {
+            let head =
+                anti_entropy::MessageHeader::from_snapshot(self.replica.snapshot(), self.own_clock);
+            let (to, message) = match output {
+                AckOutput::Request {
+                    to,
+                    number,
+                    subject,
+                } => {
+                    let (is_routed, records) = match &subject {
+                        AckSubject::Routing(routing) => {
+                            (Some(routing.is_routed), &*routing.records)
+                        }
+                        AckSubject::OwnRecord(id) => match self.replica.final_record(id) {
+                            Some(record) => (None, std::slice::from_ref(record)),
+                            None => continue,
+                        },
+                    };
+                    (
+                        to,
+                        anti_entropy::confirm_request(number, is_routed, records),
+                    )
+                }
+                AckOutput::Confirm { to, number } => {
+                    (to, anti_entropy::Message::Confirmed { number })
+                }
+                AckOutput::Done { number, applied } => {
+                    self.actions.push(Action::Applied { number, applied });
+                    continue;
+                }
+            };
+            self.send(&to, vec![message.encode(&head)]);
+        }
+    }
+}

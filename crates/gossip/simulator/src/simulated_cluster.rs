@@ -1,0 +1,288 @@
+//! A simulated cluster: hosts with services on a virtual network, and operations on them.
+
+use std::{
+    cell::RefCell,
+    net::SocketAddr,
+    ops::Range,
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+use catalog::{Author, CatalogState, ExpiryPolicy, Now, Port, Service, Status, Timestamp};
+use memberlist::sim::{Faults, HostId, Network, Traffic};
+
+use super::{
+    host::{HostSettings, SimulatedHost, WallClock},
+    watch::SpreadWatch,
+};
+use cluster_state::{
+    member_meta::{self, MemberMeta},
+    replica::Replica,
+};
+
+/// Name of every simulated cluster.
+const CLUSTER_NAME: &str = "simulated";
+
+/// The correct wall clock time at the start: 2026-01-01T00:00:00Z, in seconds since 1970.
+const EPOCH_S: u64 = 1_767_225_600;
+
+/// Headroom before the start of the simulation, because some host state dates from earlier.
+const TIME_BEFORE_START: Duration = Duration::from_secs(2 * 3600);
+
+/// Maximum number of seed hosts, which are the first ones.
+pub(super) const SEEDS: usize = 3;
+
+/// A simulated cluster: hosts with services on a virtual network.
+#[derive(Debug)]
+pub(super) struct SimulatedCluster {
+    /// The hosts and their links; advances virtual time and injects faults.
+    pub(super) network: Network<SimulatedHost>,
+    /// Progress of the watched changes.
+    pub(super) watch: Rc<RefCell<SpreadWatch>>,
+    /// Bytes sent by each host up to the last call of `take_sent_bytes`.
+    sent_bytes: Vec<u64>,
+}
+
+/// Initial state of a [`SimulatedCluster`].
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ClusterSettings {
+    pub(super) hosts: usize,
+    /// Number of hosts, the last ones, that have been partitioned from the others for an hour and still are; 0 for no
+    /// partition.
+    pub(super) partitioned: usize,
+    /// Services on each host.
+    pub(super) services: usize,
+    pub(super) seed: u64,
+    pub(super) faults: Faults,
+}
+
+impl SimulatedCluster {
+    /// Creates a cluster of hosts that have known each other and each other's services for long. `ahead_ns` returns the
+    /// error of each host's wall clock.
+    ///
+    /// # Errors
+    /// If the gossip rejects a setting.
+    pub(super) fn with_settings(
+        formation: &ClusterSettings,
+        ahead_ns: impl Fn(HostId) -> i128,
+    ) -> anyhow::Result<Self> {
+        let &ClusterSettings {
+            hosts,
+            partitioned,
+            services,
+            seed,
+            faults,
+        } = formation;
+        let first = hosts - partitioned;
+        // Some states began before the start.
+        let start = Instant::now() + TIME_BEFORE_START;
+        let mut network = Network::with_applications(seed, start);
+        network.set_recording(false);
+        network.set_measuring(true);
+        let meta = MemberMeta::new(CLUSTER_NAME).encode()?;
+        for id in 0..hosts {
+            let mut config = Network::config(name(id), id);
+            config.cluster_name = CLUSTER_NAME.to_owned();
+            config.meta = meta.clone();
+            config.lazy_push = Some(member_meta::is_agent);
+            // Compression does not affect which messages arrive, and takes most of the time in large clusters.
+            config.compression = false;
+            network.add(config)?;
+        }
+        let parts = [0..first, first..hosts].into_iter();
+        let parts: Vec<Range<HostId>> = parts.filter(|part| !part.is_empty()).collect();
+        if partitioned > 0 {
+            let sides = (0..hosts).map(|id| u32::from(id >= first));
+            network.split(sides.collect(), Vec::new());
+        }
+        for part in &parts {
+            network.prefill_tables_of(&part.clone().collect::<Vec<_>>());
+        }
+        network.set_faults(faults);
+
+        let epoch = Timestamp::EPOCH.plus(Duration::from_secs(EPOCH_S));
+        let now = Now {
+            wall: epoch,
+            monotonic: start,
+        };
+        let mut state = CatalogState::new("", CLUSTER_NAME);
+        for id in 0..hosts {
+            state.member_up(&name(id), ExpiryPolicy::Membership, now);
+            for service in 0..services {
+                let record = instance(id, service, epoch);
+                state.apply(record, Author::Own, now)?;
+            }
+        }
+        let states = parts.iter().map(|part| {
+            let mut state = state.clone();
+            for id in (0..hosts).filter(|id| !part.contains(id)) {
+                state.member_down(&name(id), now);
+            }
+            state
+        });
+        let states: Vec<CatalogState> = states.collect();
+        let seeds: Rc<[SocketAddr]> = (0..SEEDS.min(hosts)).map(|id| network.addr(id)).collect();
+        let watch = Rc::new(RefCell::new(SpreadWatch::new(u32::try_from(hosts - 1)?)));
+        for id in 0..hosts {
+            let clock = WallClock {
+                start,
+                epoch,
+                ahead_ns: ahead_ns(id),
+            };
+            let setting = HostSettings {
+                id,
+                clock,
+                seeds: seeds.clone(),
+                watch: watch.clone(),
+            };
+            let state = &states[usize::from(id >= first)];
+            let replica = Replica::resumed(state.seen_from(&name(id)), now);
+            let own = (0..services)
+                .map(|service| instance(id, service, epoch))
+                .collect();
+            network.set_application(id, SimulatedHost::established(setting, replica, own, start));
+            network.with_node(id, |node, now| node.add_seeds(now, &seeds));
+        }
+        Ok(Self {
+            sent_bytes: vec![0; hosts],
+            network,
+            watch,
+        })
+    }
+
+    /// Number of hosts, running or not.
+    pub(super) fn hosts(&self) -> usize {
+        self.network.hosts_len()
+    }
+
+    /// Virtual time since the start.
+    pub(super) fn elapsed(&self) -> Duration {
+        self.network.elapsed()
+    }
+
+    /// The running hosts.
+    pub(super) fn running(&self) -> impl Iterator<Item = (HostId, &SimulatedHost)> {
+        self.network
+            .running()
+            .filter_map(|(id, _)| Some((id, self.network.application(id)?)))
+    }
+
+    /// Changes the services of a host. If `watched`, the new record of `instance` is expected to reach all running
+    /// hosts from now on.
+    pub(super) fn change_services(
+        &mut self,
+        id: HostId,
+        instance: &str,
+        watched: bool,
+        change: impl FnOnce(&mut Vec<Service>),
+    ) {
+        self.network.with_application(id, |host, now, node| {
+            host.change_services(now, node, change)
+        });
+        let record = self.network.application(id).and_then(|host| {
+            let snapshot = host.snapshot();
+            snapshot.service(&snapshot.hostname, instance).cloned()
+        });
+        if let Some(record) = record.filter(|_| watched) {
+            let mut awaited = vec![false; self.hosts()];
+            for (other, _) in self.running() {
+                awaited[other] = other != id;
+            }
+            let at = self.elapsed();
+            self.watch.borrow_mut().expect(&record, awaited, at);
+        }
+    }
+
+    /// Changes the result of a health check: alive, unhealthy, unknown, and alive again. With three states, a host that
+    /// missed one change still sees the next one as a change.
+    pub(super) fn change_health(&mut self, id: HostId, service: usize, watched: bool) {
+        let instance = instance_id(id, service);
+        self.change_services(id, &instance, watched, |own| {
+            for service in own.iter_mut().filter(|own| own.id == instance) {
+                service.status = match service.status {
+                    Status::Alive => Status::Unhealthy,
+                    Status::Unhealthy => Status::Unknown,
+                    _ => Status::Alive,
+                };
+            }
+        });
+    }
+
+    /// Makes a host leave the cluster.
+    pub(super) fn leave(&mut self, id: HostId) {
+        self.network
+            .with_application(id, |host, now, node| host.announce_leave(now, node));
+        self.network.with_node(id, |node, now| node.leave(now));
+    }
+
+    /// Returns the number of members that each running host lists.
+    pub(super) fn member_counts(&self) -> impl Iterator<Item = usize> {
+        self.running()
+            .map(|(_, host)| host.snapshot().members.size())
+    }
+
+    /// Returns `true` if all running hosts have joined, and list exactly each other and the same live records.
+    pub(super) fn has_converged(&self) -> bool {
+        let up = self.network.running().count();
+        let mut roots = self
+            .running()
+            .map(|(_, host)| host.snapshot().digest.root());
+        let first = roots.next();
+        self.running().all(|(_, host)| host.has_joined())
+            && self.member_counts().all(|members| members == up)
+            && roots.all(|root| Some(root) == first)
+    }
+
+    /// Traffic sent by all hosts so far.
+    pub(super) fn traffic(&self) -> Traffic {
+        let hosts = 0..self.hosts();
+        hosts
+            .map(|id| self.network.traffic(id))
+            .fold(Traffic::default(), Traffic::plus)
+    }
+
+    /// Returns the bytes that each running host has sent since the last call.
+    pub(super) fn take_sent_bytes(&mut self) -> Vec<u64> {
+        let sent_since = |(id, _)| {
+            let bytes = self.network.traffic(id).bytes();
+            bytes - std::mem::replace(&mut self.sent_bytes[id], bytes)
+        };
+        self.network.running().map(sent_since).collect()
+    }
+}
+
+/// Returns the name of a simulated host.
+pub(super) fn name(id: HostId) -> String {
+    format!("host-{id:05}")
+}
+
+/// Returns the ID of an instance.
+pub(super) fn instance_id(host: HostId, service: usize) -> String {
+    format!("{host:06x}{service:06x}")
+}
+
+/// Returns an initial service of a host.
+pub(super) fn instance(host: HostId, service: usize, created: Timestamp) -> Service {
+    let [_, _, high, low] = (host as u32 + 1).to_be_bytes();
+    Service {
+        id: instance_id(host, service),
+        name: format!("service-{service:03}"),
+        image: format!("team/service-{service:03}:1.2.3"),
+        created,
+        hostname: name(host),
+        ports: Some(vec![Port {
+            kind: "tcp".into(),
+            port: 32_768 + (service % 16_384) as u16,
+            service_port: 8000 + (service % 16_384) as u16,
+            ip: format!("10.0.{high}.{low}"),
+            access: catalog::PortAccess::Public,
+            claim_state: catalog::ClaimState::Holding,
+        }]),
+        updated: created,
+        proxy_mode: "http".into(),
+        weight: None,
+        locality: None,
+        traits: catalog::Tags::default(),
+        status: Status::Alive,
+    }
+}

@@ -1,0 +1,75 @@
+//! Diagnostics about an instance's configuration, and the edits that fix them. Pure.
+
+use std::fmt;
+
+/// A diagnostic about a likely error in an instance's configuration.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Diagnostic {
+    /// The error and its effect, as a sentence.
+    pub text: String,
+    /// Container edits that fix the error; empty if no automatic fix is known.
+    pub edits: Vec<ContainerEdit>,
+}
+
+/// A suggested change to a container's configuration.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ContainerEdit {
+    /// Set the label to this value, or remove it if `None`.
+    Label(String, Option<String>),
+    /// Publish this container port, with this value for `-p`.
+    Publish(u16, String),
+}
+
+impl Diagnostic {
+    /// Creates a diagnostic without a suggested fix.
+    pub fn new(text: impl Into<String>) -> Self {
+        let (text, edits) = (text.into(), Vec::new());
+        Self { text, edits }
+    }
+
+    /// Adds an edit to the suggested fix.
+    #[must_use]
+    pub fn edit(mut self, edit: ContainerEdit) -> Self {
+        self.edits.push(edit);
+        self
+    }
+
+    /// Adds setting a label to the suggested fix.
+    #[must_use]
+    pub fn set_label(self, label: &str, value: impl ToString) -> Self {
+        self.edit(ContainerEdit::Label(
+            label.to_owned(),
+            Some(value.to_string()),
+        ))
+    }
+
+    /// Adds removing a label to the suggested fix.
+    #[must_use]
+    pub fn remove_label(self, label: &str) -> Self {
+        self.edit(ContainerEdit::Label(label.to_owned(), None))
+    }
+}
+
+impl fmt::Display for Diagnostic {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+/// Hints from the discovery source that improve the problems reported for an instance's health
+/// check.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct TroubleshootingHints {
+    /// Command that shows more about the instance; empty if there is none.
+    pub inspect_command: String,
+    /// Describes how to fix the instance's diagnostics.
+    pub remedy: String,
+    /// A shell command that applies `remedy`; empty if there is none.
+    pub command: String,
+    /// Whether it is a container that was started less than a minute ago.
+    pub is_new: bool,
+    /// Whether its source reports a restart loop, which explains any failure of its check.
+    pub is_restarting: bool,
+    /// Whether its source reports ports that this host cannot reach, which explains a check that cannot run.
+    pub is_unreachable: bool,
+}

@@ -1,0 +1,397 @@
+//! The placement of a Compose project (which of its services run on this host), as
+//! `sidecar compose` stores it in Docker, and the containers that the placement does not cover.
+//! Pure.
+//!
+//! The placement is stored as a label on an empty volume. A volume outlives the project's directory
+//! and containers, needs no permissions beyond those of Compose, and changes no container. Labels
+//! are immutable, so each new placement gets a new volume.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use catalog::{LocalProjects, PlacementStatus, Tags, Timestamp, UnplacedContainer};
+pub use docker::PLACEMENT_VOLUME_PREFIX as VOLUME_PREFIX;
+use docker::{Container, Volume};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::{compose, project};
+use crate::parse_bool;
+
+/// Label of the volume, with a [`StoredPlacement`] as JSON.
+pub const LABEL: &str = "SidecarComposeChoice";
+/// Version of the label's format. Adding a key that older releases can ignore does not change it.
+pub const VERSION: u32 = 1;
+/// Compose's label that lists, comma-separated, the files of the `up` that created a container.
+pub const FILES: &str = "com.docker.compose.project.config_files";
+
+/// The fields of the placement label that all format versions share.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlacementHeader {
+    /// See [`VERSION`].
+    pub version: u32,
+    /// The Compose project name.
+    pub project: String,
+    /// Sequence number of the project's placements. An interrupted command leaves two volumes; the
+    /// higher number wins.
+    pub number: u64,
+}
+
+/// A project's placement on this host, decoded from a volume's label.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoredPlacement {
+    /// Format version, project and sequence number.
+    pub head: PlacementHeader,
+    /// The placement itself; `None` if it was written in a newer format.
+    pub body: Option<PlacementBody>,
+}
+
+/// The version-specific part of the placement label.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PlacementBody {
+    /// File name of the project's first Compose file. Other Compose files in the same directory get
+    /// the same project name by default.
+    pub file: String,
+    /// Whether the user named the project explicitly, which rules out that it is part of another
+    /// project under a wrong default name.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_explicit_name: bool,
+    /// Services that run on this host.
+    pub local: BTreeSet<String>,
+    /// Services that are meant for `docker compose run`.
+    pub tools: BTreeSet<String>,
+    /// All services of the project, each with whether the Compose file shows it to be stateful.
+    pub has_data: BTreeMap<String, bool>,
+    /// The decisions from which `sidecar compose` regenerates the override file.
+    pub decisions: Value,
+    /// The local services, and those that they call.
+    pub peers: Vec<Peer>,
+    /// The services whose data is on this host, so that this is still known after a `down`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub data: Vec<DataService>,
+    /// Local services that `sidecar deploy` accepted although they were not listening on any port.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub portless: BTreeSet<String>,
+    /// Everything else that `sidecar deploy` has recorded about earlier releases.
+    #[serde(skip_serializing_if = "Value::is_null")]
+    pub releases: Value,
+}
+
+/// A service that may have stored data on a host.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct DataService {
+    /// Its name in the Compose file.
+    pub service: String,
+    /// Whether its container runs, is paused, or waits for a restart.
+    pub is_running: bool,
+    /// The start of that container if it runs, or else its end; null without one.
+    pub last_run: Option<Timestamp>,
+    /// The paths at which it has volumes for data.
+    pub volume_paths: Vec<String>,
+    /// The same for directories of the host.
+    pub directory_paths: Vec<String>,
+}
+
+/// A Compose service that calls, or is called by, other services on its networks.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Peer {
+    /// The service's name in the Compose file.
+    pub service: String,
+    /// The service's networks, as named in the Compose file.
+    pub networks: BTreeSet<String>,
+    /// The stand-in service in the override file that callers connect to.
+    pub stand_in: Option<String>,
+    /// Whether callers connect directly to the service's containers.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_direct: bool,
+    /// The service of the override file that publishes its ports.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ingress: Option<String>,
+}
+
+impl StoredPlacement {
+    /// Returns the latest placement of each project found on these volumes.
+    pub fn latest<'a>(volumes: impl IntoIterator<Item = &'a Volume>) -> BTreeMap<String, Self> {
+        let mut latest = BTreeMap::<String, Self>::new();
+        for choice in volumes.into_iter().filter_map(Self::from_volume) {
+            let known = latest.get(&choice.head.project);
+            if known.is_none_or(|known| known.head.number < choice.head.number) {
+                latest.insert(choice.head.project.clone(), choice);
+            }
+        }
+        latest
+    }
+
+    /// Decodes the placement from a volume's label; `None` if the volume holds no valid placement.
+    pub fn from_volume(volume: &Volume) -> Option<Self> {
+        let label: Value = sys::json::decode(volume.label(LABEL)?).ok()?;
+        let head = PlacementHeader::deserialize(&label).ok()?;
+        let body = match head.version {
+            ..=VERSION => Some(PlacementBody::deserialize(&label["choice"]).ok()?),
+            _ => None,
+        };
+        Some(Self { head, body })
+    }
+
+    /// Encodes the placement as the value of the volume label.
+    pub fn label(&self) -> String {
+        let mut label = serde_json::json!(self.head);
+        label["choice"] = serde_json::json!(self.body);
+        label.to_string()
+    }
+}
+
+/// The placements stored in Docker, and the running Compose containers.
+#[derive(Debug, Default)]
+pub(super) struct Projects {
+    pub(super) placements: BTreeMap<String, StoredPlacement>,
+    /// Running Compose containers, by full ID.
+    containers: BTreeMap<String, Container>,
+    /// Projects that have had a container with the labels of our override file. Needed because
+    /// version 0.4.0 stores no placement.
+    known_multi_host: BTreeSet<String>,
+}
+
+impl Projects {
+    /// Applies a complete listing, stopped containers included.
+    pub(super) fn apply_listing<'a>(
+        &mut self,
+        containers: impl Iterator<Item = &'a Container> + Clone,
+    ) {
+        let existing =
+            BTreeSet::from_iter(containers.clone().filter_map(compose::compose_project_name));
+        self.known_multi_host
+            .retain(|name| existing.contains(&**name));
+        self.containers.clear();
+        containers.for_each(|container| self.update(container));
+    }
+
+    pub(super) fn update(&mut self, container: &Container) {
+        let Some(name) = compose::compose_project_name(container) else {
+            return;
+        };
+        if has_override(container) {
+            self.known_multi_host.insert(name.to_owned());
+        }
+        if !container.is_stopped() && !compose::is_one_off(container) {
+            self.containers
+                .insert(container.id.clone(), container.clone());
+        }
+    }
+
+    pub(super) fn record_exit(&mut self, id: &str) {
+        self.containers.remove(id);
+    }
+
+    /// Drops services that were removed from the project from the list that a container announces.
+    /// The container's label is then outdated, and would make a new host mistake the project for a
+    /// different one.
+    pub(super) fn drop_removed_services(&self, container: &Container, traits: &mut Tags) {
+        if let Some(choice) = self.placement_of(container) {
+            traits.retain_project_services(|name| choice.has_data.contains_key(name));
+        }
+    }
+
+    /// Whether the service of a container is one of [`PlacementBody::portless`].
+    pub(super) fn is_portless(&self, container: &Container) -> bool {
+        let service = container.label(compose::SERVICE).unwrap_or_default();
+        self.placement_of(container)
+            .is_some_and(|choice| choice.portless.contains(service))
+    }
+
+    fn placement_of(&self, container: &Container) -> Option<&PlacementBody> {
+        self.placements
+            .get(compose::compose_project_name(container)?)?
+            .body
+            .as_ref()
+    }
+
+    pub(super) fn has_containers(&self) -> bool {
+        !self.containers.is_empty()
+    }
+
+    /// Whether `sidecar compose` is known to be used on this host.
+    pub(super) fn has_multi_host_project(&self) -> bool {
+        !self.known_multi_host.is_empty()
+    }
+
+    pub(super) fn local_projects(&self) -> LocalProjects {
+        let mut by_project = BTreeMap::<&str, Vec<&Container>>::new();
+        for container in self.containers.values() {
+            let name = compose::compose_project_name(container).unwrap_or_default();
+            by_project.entry(name).or_default().push(container);
+        }
+        let mut facts = LocalProjects::default();
+        for (name, containers) in by_project {
+            let choice = self.placements.get(name);
+            if choice.is_none() && !self.known_multi_host.contains(name) {
+                continue;
+            }
+            let project = MultiHostProject {
+                choice: choice.and_then(|choice| choice.body.as_ref()),
+                is_stored: choice.is_some(),
+                with_override: Vec::from_iter(
+                    containers.iter().copied().filter(|one| has_override(one)),
+                ),
+            };
+            facts.absent_stand_ins.extend(project.absent_stand_ins());
+            facts.direct.extend(project.direct_services());
+            for container in containers {
+                facts.uncovered.extend(project.find_uncovered(container));
+                if let Some((service, known)) = project.pending_service(container) {
+                    if container.health().is_some() {
+                        facts.blocking.insert(service.clone());
+                    }
+                    if !project
+                        .choice
+                        .is_some_and(|choice| choice.has_explicit_name)
+                    {
+                        facts.pending.insert(service, known);
+                    }
+                }
+                facts
+                    .stand_ins
+                    .extend(project::stand_in_service(container).map(str::to_owned));
+            }
+        }
+        facts
+    }
+}
+
+struct MultiHostProject<'a> {
+    choice: Option<&'a PlacementBody>,
+    /// Whether Docker holds a placement for the project, even one in a newer format.
+    is_stored: bool,
+    with_override: Vec<&'a Container>,
+}
+
+impl MultiHostProject<'_> {
+    fn find_uncovered(&self, container: &Container) -> Option<(String, UnplacedContainer)> {
+        let service = container.label(compose::SERVICE)?;
+        let in_file = self
+            .choice
+            .and_then(|choice| choice.has_data.get(service).copied());
+        let coverage = match self.choice {
+            _ if container.label(project::STAND_IN).is_some() => return None,
+            Some(choice) if has_override(container) && choice.tools.contains(service) => {
+                PlacementStatus::Tool
+            }
+            _ if has_override(container) => return None,
+            Some(choice) if choice.local.contains(service) => PlacementStatus::PlacedHere,
+            _ if in_file.is_some() => PlacementStatus::PlacedElsewhere,
+            _ if self.is_of_another_file(container) => return None,
+            _ if self.is_stored || !self.with_override.is_empty() => PlacementStatus::Unknown,
+            _ => PlacementStatus::FormerPlacement,
+        };
+        let has_mount = || {
+            container.has_data_volume()
+                || in_file
+                    .unwrap_or_else(|| container.mounts().iter().any(project::is_data_directory))
+        };
+        let labelled = container.label(project::DATA).and_then(parse_bool);
+        let uncovered = UnplacedContainer {
+            container: container.display_name().to_owned(),
+            has_data: labelled.unwrap_or_else(has_mount),
+            coverage,
+        };
+        Some((compose::qualified_service(container)?, uncovered))
+    }
+
+    /// Returns the services that have a running caller but no running stand-in, and the running
+    /// services whose ingress container is not running.
+    fn absent_stand_ins(&self) -> Vec<String> {
+        let is_absent = |service: &String| self.running_containers(service).is_empty();
+        let absent = |callee: &Peer| {
+            callee.stand_in.as_ref().filter(|name| is_absent(name))?;
+            self.name_if_called(callee)
+        };
+        let closed = |peer: &Peer| {
+            peer.ingress.as_ref().filter(|name| is_absent(name))?;
+            project::name(self.running_containers(&peer.service).first()?).map(str::to_owned)
+        };
+        let peers = self.peers().iter();
+        peers
+            .filter_map(|peer| absent(peer).or_else(|| closed(peer)))
+            .collect()
+    }
+
+    /// See [`LocalProjects::direct`].
+    fn direct_services(&self) -> Vec<(String, Vec<String>)> {
+        let with_ids = |peer: &Peer| {
+            let running = self.running_containers(&peer.service).into_iter();
+            let ids = running.map(|container| docker::short_id(&container.id).to_owned());
+            Some((self.name_if_called(peer)?, ids.collect()))
+        };
+        let direct = self.peers().iter().filter(|peer| peer.is_direct);
+        direct.filter_map(with_ids).collect()
+    }
+
+    /// Returns the cluster-wide name of `callee` if a running container shares a network with it.
+    fn name_if_called(&self, callee: &Peer) -> Option<String> {
+        let mut callers = self.peers().iter().filter(|caller| {
+            caller.service != callee.service && !caller.networks.is_disjoint(&callee.networks)
+        });
+        let caller = callers
+            .find_map(|caller| project::name(self.running_containers(&caller.service).first()?))?;
+        Some(format!("{}/{}", caller.split_once('/')?.0, callee.service))
+    }
+
+    fn peers(&self) -> &[Peer] {
+        self.choice.map_or(&[], |choice| &choice.peers)
+    }
+
+    /// Returns the running containers of `service` that were created with the override file.
+    fn running_containers(&self, service: &str) -> Vec<&Container> {
+        let mut containers = self.with_override.clone();
+        containers.retain(|container| container.label(compose::SERVICE) == Some(service));
+        containers
+    }
+
+    fn is_of_another_file(&self, container: &Container) -> bool {
+        let mut siblings = self.with_override.iter().copied();
+        let own = self.choice.map(|choice| &*choice.file);
+        let own = own.or_else(|| siblings.find_map(first_file));
+        own.zip(first_file(container))
+            .is_some_and(|(own, other)| own != other)
+    }
+
+    /// If `container` is a stand-in that is still waiting for its service, returns that service's
+    /// name and all services of the project. A stand-in with a health check is `starting` until its
+    /// service is first routed. One without a check may be meant to have no service, so it only
+    /// counts if the service is stateful.
+    fn pending_service(&self, container: &Container) -> Option<(String, BTreeSet<String>)> {
+        let name = container.label(project::STAND_IN)?;
+        let service = name.rsplit('/').next()?;
+        let has_data = self
+            .choice
+            .is_some_and(|choice| choice.has_data.get(service) == Some(&true));
+        if !container
+            .health()
+            .map_or(has_data, |result| result.is_none())
+        {
+            return None;
+        }
+        let stored = self.choice.iter().flat_map(|choice| choice.has_data.keys());
+        let labels = self.with_override.iter().flat_map(|sibling| {
+            [project::SERVICES, compose::SERVICE].map(|label| sibling.label(label))
+        });
+        let labelled = labels.flatten().flat_map(|names| names.split(','));
+        let services = stored.cloned().chain(labelled.map(str::to_owned));
+        Some((name.to_owned(), services.collect()))
+    }
+}
+
+/// Whether Compose created the container with our override file.
+pub(super) fn has_override(container: &Container) -> bool {
+    project::name(container).is_some() || container.label(project::STAND_IN).is_some()
+}
+
+fn first_file(container: &Container) -> Option<&str> {
+    let path = container.label(FILES)?.split(',').next()?;
+    path.rsplit('/').next()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,43 @@
+//! Tests that the labels of every released version still have an effect.
+
+use serde_json::{Map, Value, json};
+
+use super::{
+    fixtures::{context, parse},
+    labels::map_container,
+};
+
+/// Describes the instance that the agent derives from a container with these labels, ignoring
+/// warnings.
+fn derived_instance(labels: &[&str]) -> String {
+    let pairs = labels.iter().map(|label| label.split_once('=').unwrap());
+    let labels = Map::from_iter(pairs.map(|(name, value)| (name.to_owned(), Value::from(value))));
+    let container = parse(json!({
+        "Id": "a1b2c3d4e5f6a7b8", "Names": ["/web"], "Image": "web", "Created": 1_770_110_127, "State": "running",
+        "Labels": labels,
+        "Ports": [{ "IP": "0.0.0.0", "PrivatePort": 80, "PublicPort": 8080, "Type": "tcp" }],
+        "NetworkSettings": { "Networks": { "lan": { "IPAddress": "172.18.0.2" } } },
+    }));
+    let instance = map_container(&container, context()).instance;
+    format!("{instance:?}")
+}
+
+#[test]
+fn released_labels_have_an_effect() {
+    // Start from one known label: merely having any of our labels changes the instance, and must
+    // not count as an effect.
+    let base = "HealthCheckRise=7";
+    assert_eq!(
+        derived_instance(&[base, "NoSuchLabel=true"]),
+        derived_instance(&[base])
+    );
+    for line in sys::release_fixtures::lines("labels") {
+        let labels = Vec::from_iter([base].into_iter().chain(line.split(' ')));
+        let (_, preconditions) = labels.split_last().unwrap();
+        assert_ne!(
+            derived_instance(&labels),
+            derived_instance(preconditions),
+            "{line}"
+        );
+    }
+}

@@ -1,0 +1,360 @@
+//! Builds the `docker run` command line that recreates a container with corrections, from the
+//! inspections of the container and its image. Pure.
+//!
+//! Others may see the command, so it reads possible secrets from the old container instead of
+//! quoting them. It never drops an option: no command is built for a container with an unknown
+//! setting.
+
+use docker::short_id;
+use problem::shell_quote;
+use serde_json::Value;
+use sys::text::invisible;
+
+use super::{correction::Correction, labels};
+
+/// Maximum length of the command line, in bytes.
+const LINE_BYTES_MAX: usize = 8 * 1024;
+/// Maps the JSON pointer of a setting to its `docker run` option. `{}` stands for the value, or for
+/// each element of a list.
+const OPTIONS: [(&str, &str); 24] = [
+    ("/HostConfig/NetworkMode", "--network {}"),
+    ("/HostConfig/PublishAllPorts", "-P"),
+    ("/HostConfig/Binds", "-v {}"),
+    ("/HostConfig/RestartPolicy/Name", "--restart {}"),
+    ("/HostConfig/AutoRemove", "--rm"),
+    ("/HostConfig/Init", "--init"),
+    ("/HostConfig/ReadonlyRootfs", "--read-only"),
+    ("/HostConfig/CapAdd", "--cap-add {}"),
+    ("/HostConfig/CapDrop", "--cap-drop {}"),
+    ("/HostConfig/Dns", "--dns {}"),
+    ("/HostConfig/ExtraHosts", "--add-host {}"),
+    ("/HostConfig/Memory", "--memory {}"),
+    ("/HostConfig/MemorySwap", "--memory-swap {}"),
+    ("/HostConfig/LogConfig/Type", "--log-driver {}"),
+    (
+        "/HostConfig/LogConfig/Config/max-size",
+        "--log-opt max-size={}",
+    ),
+    (
+        "/HostConfig/LogConfig/Config/max-file",
+        "--log-opt max-file={}",
+    ),
+    ("/Config/Hostname", "--hostname {}"),
+    ("/Config/User", "--user {}"),
+    ("/Config/WorkingDir", "--workdir {}"),
+    ("/Config/StopSignal", "--stop-signal {}"),
+    ("/Config/StopTimeout", "--stop-timeout {}"),
+    ("/Config/Tty", "-t"),
+    ("/Config/OpenStdin", "-i"),
+    ("/Config/Healthcheck/Interval", "--health-interval {}ns"),
+];
+/// Settings that are handled separately, or that follow from other settings.
+const DERIVED: &str = "Image Labels Env Cmd Entrypoint ExposedPorts PortBindings Volumes VolumesFrom Mounts \
+    AttachStdin AttachStdout AttachStderr StdinOnce ArgsEscaped ConsoleSize MaskedPaths ReadonlyPaths";
+/// Docker's default values, which need no option.
+const DEFAULTS: &str = "NetworkMode=default NetworkMode=bridge Name=no Type=json-file ShmSize=67108864 Runtime=runc \
+    IpcMode=private IpcMode=shareable CgroupnsMode=private CgroupnsMode=host";
+/// Substrings that mark a label or option as secret, whatever its value looks like.
+const SECRET_MARKERS: [&str; 6] = ["pass", "secret", "token", "key", "auth", "cred"];
+
+/// Builds the command line that replaces the `old` container of `image`. `name_label` is the label
+/// that holds the service name.
+///
+/// # Errors
+/// Returns the name of a setting that the command could not preserve.
+pub(super) fn recreate_command(
+    old: &Value,
+    image: &Value,
+    correction: &Correction,
+    name_label: Option<&str>,
+) -> Result<String, String> {
+    let mut line = RunCommand {
+        old,
+        image,
+        id: short_id(text(&old["Id"])),
+        words: Vec::new(),
+        needs_old: false,
+    };
+    line.add_options()?;
+    line.add_ports(correction);
+    line.add_labels(correction, name_label)?;
+    let input = line.add_environment()?;
+    line.add_volumes()?;
+    line.add_command();
+    let name = shell_quote(text(&old["Name"]).trim_start_matches('/'));
+    let run = format!(
+        "{input}docker run -d --name {name} {}",
+        line.words.join(" ")
+    );
+    let id = line.id;
+    if run.len() > LINE_BYTES_MAX || run.contains(char::is_control) {
+        return Err("Labels".to_owned());
+    } else if !line.needs_old {
+        return Ok(format!("docker rm -f {name} && {run}"));
+    } else if old["HostConfig"]["AutoRemove"] == true {
+        return Err("AutoRemove".to_owned());
+    }
+    Ok(format!(
+        "docker stop {id} && docker rename {id} {name}-{id} && {run} && docker rm {id}"
+    ))
+}
+
+struct RunCommand<'a> {
+    old: &'a Value,
+    image: &'a Value,
+    id: &'a str,
+    /// The shell-quoted options, image and arguments.
+    words: Vec<String>,
+    /// Whether the new container needs volumes or values from the old one, which is then removed
+    /// only after the new one has started.
+    needs_old: bool,
+}
+
+impl<'a> RunCommand<'a> {
+    fn add_options(&mut self) -> Result<(), String> {
+        let networks = entries(&self.old["NetworkSettings"]["Networks"]);
+        // Docker adds these aliases automatically.
+        let name = text(&self.old["Name"]).trim_start_matches('/');
+        let own = [self.id, name, text(&self.old["Config"]["Hostname"])];
+        for (number, (_, network)) in networks.enumerate() {
+            let has_alias = elements(&network["Aliases"]).any(|alias| !own.contains(&text(alias)));
+            if number > 0
+                || has_alias
+                || entries(&network["IPAMConfig"]).any(|(_, fixed)| !is_unset(fixed))
+            {
+                return Err("Networks".to_owned());
+            }
+        }
+        self.add_setting("/HostConfig", &self.old["HostConfig"])?;
+        self.add_setting("/Config", &self.old["Config"])
+    }
+
+    fn add_setting(&mut self, pointer: &str, value: &Value) -> Result<(), String> {
+        let (_, key) = pointer.rsplit_once('/').unwrap_or_default();
+        let mode = text(&self.old["HostConfig"]["NetworkMode"]);
+        let has_foreign_name = mode == "host" || mode.starts_with("container:");
+        let is_implied = match pointer {
+            "/Config/Hostname" => has_foreign_name || value == self.id,
+            "/Config/StopTimeout" => value.is_null(),
+            _ => is_unset(value) || self.image.pointer(pointer) == Some(value),
+        };
+        let setting = format!("{key}={}", unquoted(value));
+        let mut ignored = DERIVED.split(' ').chain(DEFAULTS.split(' '));
+        if is_implied || ignored.any(|name| name == key || name == setting) {
+            return Ok(());
+        }
+        if let Some((_, option)) = OPTIONS.iter().find(|(path, _)| *path == pointer) {
+            let values = value
+                .as_array()
+                .map_or_else(|| std::slice::from_ref(value), Vec::as_slice);
+            let word = |value| option.replace("{}", &shell_quote(&unquoted(value)));
+            self.words.extend(values.iter().map(word));
+        } else if key == "Test" && value[0] == "CMD-SHELL" {
+            let check = self.argument(".Config.Healthcheck.Test 1", "", text(&value[1]));
+            self.words.push(format!("--health-cmd {check}"));
+        } else {
+            // The keys of other maps are data, such as the paths of `--tmpfs`.
+            let is_group = |(path, _): &(&str, _)| path.starts_with(&format!("{pointer}/"));
+            let settings = value.as_object().filter(|_| OPTIONS.iter().any(is_group));
+            for (key, value) in settings.ok_or(key)? {
+                self.add_setting(&format!("{pointer}/{key}"), value)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn add_ports(&mut self, correction: &Correction) {
+        let bindings = &self.old["HostConfig"]["PortBindings"];
+        let mut ports: Vec<String> = correction.ports.values().cloned().collect();
+        for (port, _) in self.non_image_entries("ExposedPorts") {
+            if is_unset(&bindings[port]) {
+                self.words.push(format!("--expose {}", shell_quote(port)));
+            }
+        }
+        for (port, bindings) in entries(bindings) {
+            for binding in elements(bindings) {
+                let (ip, number) = (text(&binding["HostIp"]), text(&binding["HostPort"]));
+                let ip = if ip.contains(':') {
+                    format!("[{ip}]")
+                } else {
+                    ip.to_owned()
+                };
+                let option = format!("{ip}:{number}:{}", port.trim_end_matches("/tcp"));
+                ports.push(option.trim_start_matches(':').to_owned());
+            }
+        }
+        self.words
+            .extend(ports.iter().map(|port| format!("-p {}", shell_quote(port))));
+    }
+
+    fn add_labels(
+        &mut self,
+        correction: &Correction,
+        name_label: Option<&str>,
+    ) -> Result<(), String> {
+        let is_kept = |label: &str| !correction.labels.contains_key(invisible::trim(label));
+        let kept = self
+            .non_image_entries("Labels")
+            .filter(|(label, _)| is_kept(label));
+        let kept = kept.map(|(label, value)| (label, Some(text(value))));
+        let changed = correction
+            .labels
+            .iter()
+            .map(|(label, value)| (label, value.as_deref()));
+        for (label, value) in kept.chain(changed) {
+            let is_public = labels::is_public(label) || name_label == Some(label);
+            let word = match value {
+                None if self.image["Config"]["Labels"][label].is_null() => continue,
+                None => return Err(format!("the label {label} of its image")),
+                Some(value)
+                    if labels::excerpt(value) == value
+                        && (is_public || is_harmless(label, value)) =>
+                {
+                    shell_quote(&format!("{label}={value}"))
+                }
+                Some(value) => {
+                    let mut labels = entries(&self.old["Config"]["Labels"]);
+                    let (from, _) = labels.find(|(_, old)| *old == value).ok_or(label)?;
+                    let from = format!(".Config.Labels {}", Value::from(from.as_str()));
+                    shell_quote(&format!("{label}=")) + &self.inspect_substitution(&from)
+                }
+            };
+            self.words.push(format!("-l {word}"));
+        }
+        Ok(())
+    }
+
+    /// Returns the command that pipes the variables into `docker run`; empty if all are those of the image.
+    fn add_environment(&mut self) -> Result<String, String> {
+        let variables = &self.old["Config"]["Env"];
+        if is_unset(variables) || *variables == self.image["Config"]["Env"] {
+            return Ok(String::new());
+        } else if elements(variables).any(|variable| text(variable).contains(['\n', '\r'])) {
+            return Err("Env".to_owned());
+        }
+        self.needs_old = true;
+        self.words.push("--env-file /dev/stdin".to_owned());
+        let format = "'{{range .Config.Env}}{{println .}}{{end}}'";
+        Ok(format!("docker inspect -f {format} {} | ", self.id))
+    }
+
+    /// Adds the volumes that have no option `-v` with a source, such as the anonymous ones.
+    fn add_volumes(&mut self) -> Result<(), String> {
+        let mounts = || elements(&self.old["Mounts"]);
+        if mounts().any(|mount| mount["Type"] != "bind" && mount["Type"] != "volume") {
+            return Err("Mounts".to_owned());
+        } else if mounts().count() > elements(&self.old["HostConfig"]["Binds"]).count() {
+            self.words.push(format!("--volumes-from {}", self.id));
+        }
+        // Stop a container with volumes gracefully, so that it can flush its data.
+        self.needs_old |= mounts().next().is_some();
+        Ok(())
+    }
+
+    fn add_command(&mut self) {
+        let (config, defaults) = (&self.old["Config"], &self.image["Config"]);
+        let has_entrypoint = config["Entrypoint"] != defaults["Entrypoint"];
+        let has_arguments = has_entrypoint || config["Cmd"] != defaults["Cmd"];
+        let (mut arguments, mut before) = (Vec::new(), "");
+        for (key, is_own) in [("Entrypoint", has_entrypoint), ("Cmd", has_arguments)] {
+            for (number, word) in elements(&config[key]).enumerate().filter(|_| is_own) {
+                arguments.push(self.argument(
+                    &format!(".Config.{key} {number}"),
+                    before,
+                    text(word),
+                ));
+                before = text(word);
+            }
+        }
+        if has_entrypoint {
+            let program = if config["Entrypoint"][0].is_null() {
+                "''".to_owned()
+            } else {
+                arguments.remove(0)
+            };
+            self.words.push(format!("--entrypoint {program}"));
+        }
+        // The tag may belong to a newer image by now.
+        let reference = text(&config["Image"]);
+        let mut names =
+            elements(&self.image["RepoTags"]).chain(elements(&self.image["RepoDigests"]));
+        let is_current =
+            names.any(|name| name == reference || *name == format!("{reference}:latest"));
+        self.words.push(shell_quote(if is_current {
+            reference
+        } else {
+            text(&self.old["Image"])
+        }));
+        self.words.extend(arguments);
+    }
+
+    /// Returns the entries of the map `Config.<key>` that are not inherited from the image.
+    fn non_image_entries(
+        &self,
+        key: &str,
+    ) -> impl Iterator<Item = (&'a String, &'a Value)> + use<'a> {
+        let defaults = &self.image["Config"][key];
+        entries(&self.old["Config"][key]).filter(move |(name, value)| defaults[name] != **value)
+    }
+
+    /// Returns the shell word for a command argument. `before` is the preceding argument. A
+    /// possible secret is read from `place` in the old container instead.
+    fn argument(&mut self, place: &str, before: &str, value: &str) -> String {
+        if is_harmless(before, value) {
+            shell_quote(value)
+        } else {
+            self.inspect_substitution(place)
+        }
+    }
+
+    /// Returns a shell substitution that reads the value at `place` in the old container's
+    /// inspection.
+    fn inspect_substitution(&mut self, place: &str) -> String {
+        self.needs_old = true;
+        let format = shell_quote(&format!("{{{{index {place}}}}}"));
+        format!("\"$(docker inspect -f {format} {})\"", self.id)
+    }
+}
+
+/// Whether a value is certainly not a secret: a lower-case word, option or path, or a port or
+/// address.
+fn is_harmless(name: &str, value: &str) -> bool {
+    let context = format!("{name} {value}").to_ascii_lowercase();
+    let is_word = value
+        .chars()
+        .all(|char| char.is_ascii_lowercase() || "-_./".contains(char));
+    let is_number = value
+        .split(['.', ':'])
+        .all(|part| part.parse::<u16>().is_ok());
+    let is_secret = SECRET_MARKERS.iter().any(|word| context.contains(word));
+    (is_word || is_number) && !is_secret && !name.starts_with(labels::CHECK_HEADER)
+}
+
+fn is_unset(value: &Value) -> bool {
+    match value {
+        Value::Array(values) => values.is_empty(),
+        Value::Object(values) => values.is_empty(),
+        value => value.is_null() || value == false || value == 0 || value == "",
+    }
+}
+
+fn unquoted(value: &Value) -> String {
+    value
+        .as_str()
+        .map_or_else(|| value.to_string(), str::to_owned)
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn elements(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().into_iter().flatten()
+}
+
+fn entries(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    value.as_object().into_iter().flatten()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,90 @@
+//! Determines the address ownership ([`AddressOwnership`]) of containers with private ports. The proxy
+//! uses it to tell a container from a later one that reuses its IP.
+
+use std::collections::BTreeMap;
+
+use catalog::AddressOwnership;
+use docker::{ContainerDetails, EngineError};
+
+use hyper::StatusCode;
+
+use super::{
+    DockerWatcher, SessionEnd,
+    isolation::{Reachability, is_process_of},
+};
+use net::{address_ownership::has_lost_address, interfaces::bridge_port};
+
+/// Maximum length of a chain of containers that use the network of the next one.
+const OWNERS_MAX: usize = 8;
+
+impl DockerWatcher {
+    /// Determines the address ownership of the container with this full ID and main PID, right
+    /// after this host has tried to connect to it.
+    ///
+    /// The address comes from a listing that may be seconds old, so the bridge port behind it may
+    /// belong to another container. The inspection is current and is made last: if the container
+    /// still has the address then, the bridge port was its own.
+    pub(super) async fn find_address_ownership(
+        &self,
+        id: &str,
+        process: Option<u32>,
+        way: &Reachability,
+    ) -> AddressOwnership {
+        let port = way.bridged_ip().and_then(bridge_port);
+        let process = process.filter(|process| is_process_of(*process, id));
+        let owner = match self.inspect_network_owner(id).await {
+            Ok(owner) => owner,
+            // A Docker socket proxy denies inspections, so trust the listing.
+            Err(EngineError::Status { status, .. }) if status == StatusCode::FORBIDDEN => {
+                return AddressOwnership::Known { port, process };
+            }
+            Err(_) => return AddressOwnership::Unknown,
+        };
+        let has_address = way
+            .bridged_ip()
+            .is_none_or(|ip| owner.addresses.contains(&ip));
+        if owner.running_since.is_none() || !has_address {
+            return AddressOwnership::Unknown;
+        }
+        AddressOwnership::Known { port, process }
+    }
+
+    /// Inspects the container whose network this one uses, which may be itself.
+    async fn inspect_network_owner(&self, id: &str) -> Result<ContainerDetails, EngineError> {
+        let mut inspected = self.client.inspect(id).await?;
+        for _ in 0..OWNERS_MAX {
+            let Some(owner) = inspected.network_mode.strip_prefix("container:") else {
+                break;
+            };
+            inspected = self.client.inspect(owner).await?;
+        }
+        Ok(inspected)
+    }
+
+    pub(super) fn publish_address_ownership(&self) {
+        let announced = self.announced_private_ports();
+        let containers = announced.map(|(id, private)| (id.to_owned(), private.container()));
+        let containers: BTreeMap<_, _> = BTreeMap::from_iter(containers);
+        self.config.host_tx.send_if_modified(|host| {
+            let is_changed = host.containers != containers;
+            host.containers = containers;
+            is_changed
+        });
+    }
+
+    /// Withdraws the containers that have exited according to the kernel, for when Docker cannot
+    /// report it.
+    pub(super) async fn withdraw_exited(&mut self) -> Result<(), SessionEnd> {
+        let ended = self
+            .announced_private_ports()
+            .filter(|(_, private)| has_lost_address(private.residence));
+        for id in ended.map(|(id, _)| id.to_owned()).collect::<Vec<_>>() {
+            tracing::info!(
+                instance = id,
+                "the container no longer has its address; withdrawing it"
+            );
+            self.withdraw(&id).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,342 @@
+//! Determines by connection tests how this host can reach a container's private ports.
+//!
+//! Only addresses on this host's bridges are tested directly, since any other may belong to another
+//! machine. A refused connection proves that packets arrive, so UDP ports are also tested over TCP.
+//!
+//! A server with a full accept queue times out just like one behind a firewall. The two are told
+//! apart by connecting to a closed port, which the kernel still refuses.
+
+use std::{
+    fs, io,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    time::Duration,
+};
+
+use catalog::NetworkNamespace;
+use ipnet::IpNet;
+use tokio::{task::JoinSet, time::timeout};
+
+use net::{
+    half_open,
+    interfaces::{interfaces, source_towards},
+    namespace,
+};
+use sys::process::descriptors::is_exhaustion;
+
+/// Maximum number of a container's ports that are tested.
+const PORTS_MAX: usize = 16;
+/// A port at which no program can listen.
+const CLOSED_PORT: u16 = 0;
+
+/// A container whose private ports are to be tested.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::docker::watcher) struct ReachabilityTarget {
+    /// Its full ID.
+    pub(super) id: String,
+    /// The PID of its main process, in the Docker daemon's PID namespace.
+    pub(super) process: Option<u32>,
+    /// Numbers of its private ports.
+    pub(super) ports: Vec<u16>,
+    /// Its addresses, in order of preference.
+    pub(super) addresses: Vec<IpAddr>,
+    /// The addresses that are on bridge networks of a daemon in this host's network namespace.
+    pub(super) bridged: Vec<IpNet>,
+}
+
+/// How this host can reach a container, according to the connection tests.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::docker::watcher) struct Reachability {
+    /// Address of the container; unspecified if it has none.
+    pub(super) ip: IpAddr,
+    /// Whether that address is on a bridge of this host.
+    pub(super) is_bridged: bool,
+    /// Whether the address also means something else on this host: the host itself, or a container
+    /// of another daemon.
+    pub(super) is_ambiguous: bool,
+    /// The container's network namespace, if connections must be made from inside it.
+    pub(super) namespace: Option<NetworkNamespace>,
+    /// Number of ports that have accepted a direct connection.
+    pub(super) open_ports: usize,
+    /// Ports that cannot be reached.
+    pub(in crate::docker::watcher) unreachable: Vec<u16>,
+    /// Why the namespace cannot be entered. Only set if some ports are unreachable.
+    pub(super) namespace_error: Option<NamespaceError>,
+}
+
+/// Reason why the namespace of a container cannot be entered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum NamespaceError {
+    #[error("it does not see the container's process")]
+    NoProcess,
+    #[error("it lacks the privileges")]
+    NoPrivileges,
+}
+
+/// Result of a connection test, worst first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum ConnectOutcome {
+    Silent,
+    /// The connection timed out, but packets do reach the container.
+    Busy,
+    Refused,
+    Accepted,
+}
+
+impl Reachability {
+    /// Whether all ports are reachable without entering the container's namespace.
+    pub(super) fn is_direct(&self) -> bool {
+        self.is_bridged && self.namespace.is_none() && self.unreachable.is_empty()
+    }
+
+    /// The address, if connections to it pass a bridge of this host.
+    pub(in crate::docker::watcher) fn bridged_ip(&self) -> Option<IpAddr> {
+        (self.is_bridged && self.namespace.is_none()).then_some(self.ip)
+    }
+}
+
+impl ReachabilityTarget {
+    /// Tests how the container can be reached. Keeps the `current` address unless another one is
+    /// better. `bridges` are the [`bridge_addresses`], and `limit` is the timeout of each test.
+    pub(super) async fn test_reachability(
+        &self,
+        current: Option<IpAddr>,
+        bridges: &[IpAddr],
+        limit: Duration,
+    ) -> Reachability {
+        let direct = self.best_direct_address(current, bridges, limit).await;
+        let listed = current.filter(|ip| self.addresses.contains(ip));
+        let listed = listed.or_else(|| self.addresses.first().copied());
+        let ip = direct.as_ref().map(|(ip, _)| *ip).or(listed);
+        let ip = ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+        let mut way = Reachability {
+            ip,
+            is_bridged: direct.is_some(),
+            is_ambiguous: direct.is_none()
+                && (ip.is_loopback()
+                    || source_towards(ip)
+                        .is_some_and(|source| source == ip || bridges.contains(&source))),
+            namespace: None,
+            open_ports: 0,
+            unreachable: Vec::new(),
+            namespace_error: None,
+        };
+        let answers = direct.map(|(_, answers)| answers);
+        let accepted = answers
+            .iter()
+            .flatten()
+            .filter(|answer| **answer == ConnectOutcome::Accepted);
+        way.open_ports = accepted.count();
+        if answers.as_deref().is_some_and(accepts_all) {
+            return way;
+        }
+        match (self.find_namespace(ip), answers) {
+            (Ok(entrance), None) => {
+                way.namespace = Some(entrance);
+                // The container's own firewall may drop the packets, as for the routing mesh of a swarm.
+                let inside = self.test_ports(ip, Some(entrance), limit).await;
+                way.unreachable = self.silent_ports(&inside);
+            }
+            (Ok(entrance), Some(mut answers)) => {
+                let inside = self.test_ports(ip, Some(entrance), limit).await;
+                let is_better = |direct: &[ConnectOutcome]| {
+                    inside
+                        .iter()
+                        .zip(direct)
+                        .any(|(inside, direct)| inside > direct)
+                };
+                if is_better(&answers) && !answers.contains(&ConnectOutcome::Silent) {
+                    // Test again: either a firewall rejects the packets, or the server has only
+                    // just started listening.
+                    answers = self.test_ports(ip, None, limit).await;
+                }
+                way.namespace = is_better(&answers).then_some(entrance);
+            }
+            (Err(obstacle), answers) => {
+                way.unreachable = match answers {
+                    Some(answers) => self.silent_ports(&answers),
+                    None => self.ports.clone(),
+                };
+                way.namespace_error = (!way.unreachable.is_empty()).then_some(obstacle);
+            }
+        }
+        way
+    }
+
+    /// Returns the ports that did not respond. Untested ports get the result of the last tested
+    /// one.
+    fn silent_ports(&self, answers: &[ConnectOutcome]) -> Vec<u16> {
+        let is_silent = |index: usize| {
+            answers.get(index).or_else(|| answers.last()) == Some(&ConnectOutcome::Silent)
+        };
+        let ports = self.ports.iter().enumerate();
+        ports
+            .filter(|(index, _)| is_silent(*index))
+            .map(|(_, port)| *port)
+            .collect()
+    }
+
+    /// Returns the bridged address with the best test results, together with those results; `None`
+    /// if no address is on a bridge of this host.
+    async fn best_direct_address(
+        &self,
+        current: Option<IpAddr>,
+        bridges: &[IpAddr],
+        limit: Duration,
+    ) -> Option<(IpAddr, Vec<ConnectOutcome>)> {
+        let is_on_bridge = |address: &&IpNet| {
+            let source = source_towards(address.addr());
+            source.is_some_and(|source| {
+                bridges.contains(&source) && address.contains(&source) && source != address.addr()
+            })
+        };
+        let mut ips: Vec<IpAddr> = self
+            .bridged
+            .iter()
+            .filter(is_on_bridge)
+            .map(IpNet::addr)
+            .collect();
+        ips.sort_by_key(|ip| Some(*ip) != current);
+        let faults = |answers: &[ConnectOutcome]| {
+            [
+                ConnectOutcome::Silent,
+                ConnectOutcome::Busy,
+                ConnectOutcome::Refused,
+            ]
+            .map(|fault| answers.iter().filter(|answer| **answer == fault).count())
+        };
+        let mut best: Option<(IpAddr, Vec<ConnectOutcome>)> = None;
+        for ip in ips {
+            let answers = self.test_ports(ip, None, limit).await;
+            if accepts_all(&answers) {
+                return Some((ip, answers));
+            } else if best
+                .as_ref()
+                .is_none_or(|(_, best)| faults(&answers) < faults(best))
+            {
+                best = Some((ip, answers));
+            }
+        }
+        best
+    }
+
+    /// Tests the ports concurrently, and returns the outcomes in port order.
+    async fn test_ports(
+        &self,
+        ip: IpAddr,
+        entrance: Option<NetworkNamespace>,
+        limit: Duration,
+    ) -> Vec<ConnectOutcome> {
+        let mut tests = JoinSet::new();
+        for port in self.ports.iter().copied().take(PORTS_MAX) {
+            tests.spawn(async move {
+                let test = |port| test_port(SocketAddr::new(ip, port), entrance, limit);
+                let answer = match test(port).await {
+                    ConnectOutcome::Silent if test(CLOSED_PORT).await != ConnectOutcome::Silent => {
+                        ConnectOutcome::Busy
+                    }
+                    answer => answer,
+                };
+                (port, answer)
+            });
+        }
+        let mut answers = tests.join_all().await;
+        answers.sort_unstable();
+        answers.into_iter().map(|(_, answer)| answer).collect()
+    }
+
+    /// Finds the container's network namespace, and verifies that it can be entered and has the
+    /// address `ip`.
+    fn find_namespace(&self, ip: IpAddr) -> Result<NetworkNamespace, NamespaceError> {
+        use std::os::unix::fs::MetadataExt as _;
+
+        let obstacle = |error: io::Error| match error.kind() {
+            io::ErrorKind::PermissionDenied => NamespaceError::NoPrivileges,
+            _ => NamespaceError::NoProcess,
+        };
+        let process = self
+            .process
+            .filter(|process| !ip.is_unspecified() && is_process_of(*process, &self.id));
+        let process = process.ok_or(NamespaceError::NoProcess)?;
+        let inode = fs::metadata(format!("/proc/{process}/ns/net"))
+            .map_err(obstacle)?
+            .ino();
+        let inside = namespace::inside(process, inode, || Ok(interfaces())).map_err(obstacle)?;
+        let has_address = inside
+            .iter()
+            .any(|interface| interface.addresses.contains(&ip));
+        has_address
+            .then_some(NetworkNamespace { process, inode, ip })
+            .ok_or(NamespaceError::NoProcess)
+    }
+}
+
+async fn test_port(
+    address: SocketAddr,
+    entrance: Option<NetworkNamespace>,
+    limit: Duration,
+) -> ConnectOutcome {
+    match timeout(limit, half_open::probe_in_namespace(address, entrance)).await {
+        Ok(Ok(())) => ConnectOutcome::Accepted,
+        Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
+            ConnectOutcome::Refused
+        }
+        // Running out of sockets or ports on this host must not withdraw the container's port.
+        Ok(Err(error))
+            if is_exhaustion(&error) || error.kind() == io::ErrorKind::AddrNotAvailable =>
+        {
+            ConnectOutcome::Refused
+        }
+        _ => ConnectOutcome::Silent,
+    }
+}
+
+/// Whether this PID belongs to the container. Docker's PIDs may refer to another PID namespace or
+/// another host.
+pub(in crate::docker::watcher) fn is_process_of(process: u32, id: &str) -> bool {
+    // Rootless containers may have no cgroup, but the ID always appears in a mount such as
+    // `/etc/hostname`.
+    ["cgroup", "mountinfo"].iter().any(|file| {
+        let content = fs::read_to_string(format!("/proc/{process}/{file}"));
+        content.is_ok_and(|content| content.contains(id))
+    })
+}
+
+fn accepts_all(answers: &[ConnectOutcome]) -> bool {
+    answers
+        .iter()
+        .all(|answer| *answer == ConnectOutcome::Accepted)
+}
+
+/// The addresses of this host on its bridges.
+pub(super) fn bridge_addresses() -> Vec<IpAddr> {
+    let bridges = interfaces()
+        .into_iter()
+        .filter(|interface| interface.kind == "bridge");
+    bridges.flat_map(|bridge| bridge.addresses).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn unrelated_listener_and_process_are_not_the_container() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let target = ReachabilityTarget {
+            id: "a1b2c3d4".repeat(8),
+            process: Some(std::process::id()),
+            ports: vec![address.port()],
+            addresses: vec![address.ip()],
+            bridged: vec![IpNet::new(address.ip(), 8).unwrap()],
+        };
+        let way = target
+            .test_reachability(None, &[], Duration::from_secs(30))
+            .await;
+        assert_eq!(way.unreachable, [address.port()]);
+        assert_eq!(way.namespace_error, Some(NamespaceError::NoProcess));
+        assert!(way.is_ambiguous);
+    }
+}

@@ -1,0 +1,156 @@
+//! Handles containers that share another container's network. They are announced with the owner's
+//! ports, withdrawn when the owner exits, and refreshed after each of the owner's events.
+
+use std::ops::ControlFlow;
+
+use docker::{Container, EngineError, short_id};
+use problem::{Problem, shell_quote};
+use tokio::time::Instant;
+
+use super::{
+    super::{
+        labels,
+        shared_network::{self, ContainerNetwork},
+    },
+    DockerWatcher, SessionEnd,
+    problems::warning,
+    tracked::{ContainerId, EventOverride},
+};
+use crate::Instance;
+
+/// Reason why a container that uses the network of another one is not announced.
+enum NetworkFault {
+    /// The named owner has received a stop signal or has just exited. This is not reported as a
+    /// problem yet.
+    Ending(String),
+    Lost(Problem),
+}
+
+impl DockerWatcher {
+    /// Finds the container whose network `container` shares; `None` if it has its own. Returns
+    /// `Break` with the instance to announce, if any, when the owner's ports do not lead to the
+    /// container or cannot be determined.
+    pub(super) async fn network_owner<'a>(
+        &mut self,
+        container: &'a Container,
+        listed: &'a [Container],
+    ) -> ControlFlow<Option<Instance>, Option<&'a Container>> {
+        if labels::is_hidden(container) || container.network_owner().is_none() {
+            self.tracked.entry(&container.id).network_owners.clear();
+            return ControlFlow::Continue(None);
+        }
+        let network = shared_network::resolve_network(container, listed);
+        let owners = match &network {
+            ContainerNetwork::Own => Vec::new(),
+            ContainerNetwork::Shared(owners) => owners
+                .iter()
+                .map(|owner| ContainerId::new(&owner.id))
+                .collect(),
+            ContainerNetwork::Absent(owner) => vec![ContainerId::new(owner)],
+        };
+        self.tracked.entry(&container.id).network_owners = owners;
+        let (owner, fault) = match network {
+            ContainerNetwork::Own => (None, None),
+            ContainerNetwork::Shared(owners) => {
+                let fault = self.find_network_fault(container, &owners).await;
+                (owners.last().copied(), fault)
+            }
+            ContainerNetwork::Absent(owner) => {
+                match self.find_owner_fault(container, owner).await {
+                    Some(fault) => (None, Some(fault)),
+                    None => {
+                        let previous = self.announced.get(short_id(&container.id)).cloned();
+                        return ControlFlow::Break(previous);
+                    }
+                }
+            }
+        };
+        let Some(fault) = fault else {
+            return ControlFlow::Continue(owner);
+        };
+        let (state, problems) = match fault {
+            NetworkFault::Ending(owner) => (
+                Some(format!("it uses the network of {owner}, which is stopping")),
+                Vec::new(),
+            ),
+            NetworkFault::Lost(_) if labels::is_unlabelled(container, &self.config.naming) => {
+                (None, Vec::new())
+            }
+            NetworkFault::Lost(problem) => (None, vec![problem]),
+        };
+        let (id, subject) = (short_id(&container.id), container.subject());
+        self.report.set_diagnostics(id, &subject, state, problems);
+        ControlFlow::Break(None)
+    }
+
+    /// Checks whether a container has lost its shared network, because an owner is stopping or was
+    /// started after it.
+    async fn find_network_fault(
+        &self,
+        container: &Container,
+        owners: &[&Container],
+    ) -> Option<NetworkFault> {
+        let mut user = container;
+        let mut user_since = self.running_since(&user.id).await;
+        for owner in owners {
+            let event_override = self.tracked.event_override(&owner.id, Instant::now());
+            if matches!(
+                event_override,
+                Some(EventOverride::Stopping | EventOverride::Killed | EventOverride::Ended)
+            ) {
+                return Some(NetworkFault::Ending(owner.display_name().to_owned()));
+            }
+            let since = self.running_since(&owner.id).await;
+            if user_since.is_some() && since > user_since {
+                let (owner, user) = (owner.display_name(), user.display_name());
+                let fault = format!(
+                    "it has no network: {owner}, which owns the network, was started after {user}"
+                );
+                let command = format!("docker restart {}", shell_quote(user));
+                return Some(NetworkFault::Lost(warning(container, &fault).run(command)));
+            }
+            (user, user_since) = (owner, since);
+        }
+        None
+    }
+
+    pub(super) async fn running_since(&self, id: &str) -> Option<i64> {
+        self.client.try_inspect(id).await?.running_since
+    }
+
+    /// Explains why the owner of a container's network is not listed; `None` if it is running, or
+    /// if the inspection fails.
+    async fn find_owner_fault(&self, container: &Container, owner: &str) -> Option<NetworkFault> {
+        let (short, user) = (short_id(owner), shell_quote(container.display_name()));
+        let lost = |fault| {
+            let fault = format!("it has no network: container {short}, {fault}");
+            warning(container, &fault)
+        };
+        Some(NetworkFault::Lost(match self.client.inspect(owner).await {
+            Ok(inspected) if inspected.running_since.is_none() => {
+                lost("which owns the network, is not running")
+                    .run(format!("docker start {short} && docker restart {user}"))
+            }
+            Err(EngineError::NotFound { .. }) => lost("which owned the network, was removed")
+                .fix("recreate it with the network of a running container"),
+            _ => return None,
+        }))
+    }
+
+    /// Whether other containers use the network of this one.
+    pub(super) fn has_network_users(&self, id: &str) -> bool {
+        let mut owners = self
+            .tracked
+            .iter()
+            .flat_map(|(_, tracked)| &tracked.network_owners);
+        owners.any(|owner| owner.as_str() == short_id(id))
+    }
+
+    /// Refreshes the containers that use the network of this one.
+    pub(super) async fn refresh_network_users(&mut self, id: &str) -> Result<(), SessionEnd> {
+        if self.has_network_users(id) {
+            self.resync().await?;
+        }
+        Ok(())
+    }
+}

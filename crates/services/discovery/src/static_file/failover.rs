@@ -1,0 +1,175 @@
+//! Decides when a DNS name with several addresses fails over from the address in use, and to which
+//! one. Pure.
+//!
+//! A health check only tests the address in use, so the others have to be tried in turn. If all
+//! fail, the name returns to the first one and stays there between rounds, since the others may be
+//! replicas that never pass.
+
+use std::{net::IpAddr, time::Duration};
+
+use sys::backoff::Backoff;
+use tokio::time::Instant;
+
+/// How long an address may refuse all connections while its health check still passes. That check
+/// may use another address, or none.
+const CLOSED_MAX: Duration = Duration::from_secs(10);
+/// Backoff between rounds of trying all other addresses.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(60));
+
+/// Combined health check result of all instances that use the DNS name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum CheckSummary {
+    /// At least one instance is healthy, or not known to be failing.
+    Passing,
+    /// All instances are failing, but have not failed at the current address yet.
+    Pending,
+    Failed,
+}
+
+/// The health of the address in use.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct AddressHealth {
+    pub(super) address: IpAddr,
+    pub(super) checks: CheckSummary,
+    /// Number of the name's TCP ports.
+    pub(super) ports: usize,
+    /// Number of TCP ports that accept connections.
+    pub(super) open_ports: usize,
+}
+
+/// A period in which the addresses of a name have not worked.
+#[derive(Debug)]
+pub(super) struct Outage {
+    /// Since when the address in use has accepted no connection.
+    closed_since: Option<Instant>,
+    /// The address that is used between trials.
+    first_address: Option<IpAddr>,
+    delays: Backoff,
+    next_trial: Instant,
+}
+
+impl AddressHealth {
+    fn is_closed(self) -> bool {
+        self.ports > 0 && self.open_ports == 0
+    }
+
+    pub(super) fn is_working(self) -> bool {
+        self.checks == CheckSummary::Passing && !self.is_closed()
+    }
+}
+
+impl Outage {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            closed_since: None,
+            first_address: None,
+            delays: RETRY_BACKOFF,
+            next_trial: now,
+        }
+    }
+
+    /// Returns the address to switch to, if any. `alternatives` holds the other addresses with
+    /// their number of open ports, in the order in which to try them.
+    pub(super) fn next_address(
+        &mut self,
+        current: AddressHealth,
+        alternatives: &[(IpAddr, usize)],
+        now: Instant,
+    ) -> Option<IpAddr> {
+        self.closed_since = current
+            .is_closed()
+            .then(|| self.closed_since.unwrap_or(now));
+        let mut candidates = alternatives.iter().filter_map(|&(address, open_ports)| {
+            let is_closed = AddressHealth {
+                open_ports,
+                ..current
+            }
+            .is_closed();
+            (open_ports >= current.open_ports && !is_closed).then_some(address)
+        });
+        let next = candidates.clone().next()?;
+        let can_return = |first: &IpAddr| candidates.any(|address| address == *first);
+        let first = self.first_address.take().into_iter().find(can_return);
+        self.first_address = first.or(Some(current.address));
+
+        let is_due = match self.closed_since {
+            Some(since) => current.checks == CheckSummary::Failed || now - since >= CLOSED_MAX,
+            None => {
+                current.checks == CheckSummary::Failed
+                    && (first.is_some() || now >= self.next_trial)
+            }
+        };
+        if !is_due {
+            return None;
+        }
+        self.closed_since = None;
+        if first == Some(next) {
+            self.next_trial = now + self.delays.next_delay();
+        }
+        Some(next)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Simulates three minutes with one server per entry of `open_ports` (out of two ports). A
+    /// check takes 1 s. Returns the second of each switch, and the server switched to.
+    fn switches(checks: CheckSummary, open_ports: &[usize]) -> Vec<(u64, u8)> {
+        let (start, address) = (Instant::now(), |server| IpAddr::from([10, 0, 0, server]));
+        let servers = u8::try_from(open_ports.len()).unwrap();
+        let mut outage = Outage::new(start);
+        let (mut server, mut switches) = (0, Vec::new());
+        for second in 0..180 {
+            let is_new = switches.last().is_some_and(|(at, _)| at + 1 == second);
+            let current = AddressHealth {
+                address: address(server),
+                checks: if is_new {
+                    checks.min(CheckSummary::Pending)
+                } else {
+                    checks
+                },
+                ports: 2,
+                open_ports: open_ports[usize::from(server)],
+            };
+            let others = (1..servers).map(|offset| (server + offset) % servers);
+            let others = Vec::from_iter(
+                others.map(|other| (address(other), open_ports[usize::from(other)])),
+            );
+            if let Some(next) =
+                outage.next_address(current, &others, start + Duration::from_secs(second))
+            {
+                server = (0..servers)
+                    .find(|server| address(*server) == next)
+                    .unwrap();
+                switches.push((second, server));
+            }
+        }
+        switches
+    }
+
+    #[test]
+    fn closed_address_is_left_when_its_checks_fail_or_after_ten_seconds() {
+        assert_eq!(switches(CheckSummary::Failed, &[0, 0, 2]), [(0, 2)]);
+        assert_eq!(switches(CheckSummary::Passing, &[0, 2]), [(10, 1)]);
+    }
+
+    #[test]
+    fn first_address_is_used_between_trials_that_become_rarer() {
+        let trial = |at| [(at, 1), (at + 2, 2), (at + 4, 0)];
+        let expected = [0, 14, 38, 82, 146].map(trial).concat();
+        assert_eq!(switches(CheckSummary::Failed, &[2, 2, 2]), expected);
+    }
+
+    #[test]
+    fn address_stays_if_it_works_or_the_others_have_fewer_open_ports() {
+        for (checks, open_ports) in [
+            (CheckSummary::Passing, [1, 2]),
+            (CheckSummary::Failed, [0, 0]),
+            (CheckSummary::Failed, [2, 1]),
+        ] {
+            assert_eq!(switches(checks, &open_ports), []);
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! The host's own name in the static file. Many systems resolve it to a loopback address, which no other host can use. Pure.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+/// The address that Debian and Ubuntu give to the host's name and its aliases.
+const HOSTNAME_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
+
+/// Returns whether `name` resolves to the loopback `address` only because it is one of the `hostnames`. Any other name with such
+/// an address is meant to stay on its host, like `localhost`.
+pub(super) fn is_own_name(name: &str, address: IpAddr, hostnames: &[String]) -> bool {
+    let first_label = |name: &str| name.split('.').next().unwrap_or(name).to_ascii_lowercase();
+    let is_hostname = |hostname: &String| first_label(hostname) == first_label(name);
+    address.is_loopback()
+        && !name.split('.').any(|label| label == "localhost")
+        && (address == HOSTNAME_ADDRESS || hostnames.iter().any(is_hostname))
+}
+
+/// The addresses on which the server of a port listens.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum ListenScope {
+    /// Only on the loopback address that the name resolves to, which is then announced.
+    #[default]
+    Loopback,
+    /// Only on the advertised address, which is announced.
+    Advertised,
+    /// On both. The advertised address is announced, and this host uses the loopback address.
+    Both,
+}
+
+impl ListenScope {
+    /// Classifies the results of the two port tests; `None` while the server is down.
+    pub(super) fn from_tests(on_loopback: bool, on_advertised: bool) -> Option<Self> {
+        match (on_loopback, on_advertised) {
+            (true, true) => Some(Self::Both),
+            (true, false) => Some(Self::Loopback),
+            (false, true) => Some(Self::Advertised),
+            (false, false) => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn localhost_and_other_loopback_aliases_are_not_the_own_name() {
+        let hostnames = ["Web-01.example.com", "localhost"].map(String::from);
+        for (name, address, expected) in [
+            ("web-01", "127.0.0.1", true),
+            ("web-01.lan", "::1", true),
+            ("alias", "127.0.1.1", true),
+            ("web-01", "10.0.0.1", false),
+            ("cache.internal", "127.0.0.1", false),
+            ("localhost", "127.0.0.1", false),
+            ("localhost.localdomain", "127.0.1.1", false),
+            ("web-01.localhost", "127.0.0.1", false),
+        ] {
+            let address = address.parse().unwrap();
+            assert_eq!(is_own_name(name, address, &hostnames), expected, "{name}");
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! Recognises two instances on this host as the same workload, although their service names differ.
+//! Pure.
+//!
+//! The image is no evidence, since two projects may use the same database image. Nor is a
+//! container's published port, which Docker may give to any other container.
+
+use catalog::{PortClaim, Service};
+
+/// What identifies an instance on this host across a rename of its service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Workload<'a> {
+    /// A target of the static file, which its address identifies.
+    Static,
+    /// Any other instance, with the names of its container and its Compose service, if it has any.
+    Named(&'a [String]),
+}
+
+/// One identifying attribute of a workload.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum WorkloadIdentity {
+    Target { host: String, ip: String, port: u16 },
+    Name(String),
+}
+
+impl Workload<'_> {
+    /// Returns the identities of the workload behind a claim of `record`.
+    pub(super) fn identities(self, record: &Service, claim: &PortClaim) -> Vec<WorkloadIdentity> {
+        match self {
+            Self::Named(names) => names.iter().cloned().map(WorkloadIdentity::Name).collect(),
+            Self::Static => {
+                let ports = record.port_list().iter().filter(|port| {
+                    port.service_port == claim.port && port.protocol() == Some(claim.protocol)
+                });
+                let targets = ports.map(|port| WorkloadIdentity::Target {
+                    host: record.hostname.clone(),
+                    ip: port.ip.clone(),
+                    port: port.port,
+                });
+                targets.collect()
+            }
+        }
+    }
+}
