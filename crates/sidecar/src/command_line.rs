@@ -247,7 +247,8 @@ fn unknown_command_hint(unknown: &str, path: &str, command: &clap::Command) -> S
     }
 }
 
-/// Returns the command of a command line, and its name with those of its parents, such as `sidecar static check`.
+/// Returns the command of a command line, and its name with those of its parents, such as
+/// `sidecar static check`.
 fn command_of(words: impl Iterator<Item = OsString>) -> (String, clap::Command) {
     let mut command = Cli::command();
     let mut path = command.get_name().to_owned();

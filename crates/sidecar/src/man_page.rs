@@ -1,5 +1,5 @@
-//! The manual page sidecar(1), in roff. Commands, flags, settings and exit codes come from the definitions that the
-//! help uses. Pure.
+//! The manual page sidecar(1), in roff. Commands, flags, settings and exit codes come from the
+//! definitions that the help uses. Pure.
 
 use clap::{Arg, Command};
 use cli::terminal::EXIT_CODES_HELP;

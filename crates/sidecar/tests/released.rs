@@ -10,7 +10,8 @@ use haproxy_api::settings::{HaproxyApiFlags, Settings};
 use sidecar::command_line::Cli;
 use sys::release_fixtures;
 
-/// Whether the agent takes the value of a variable, rejects it, or warns that Go Sidecar's variable has no effect.
+/// Whether the agent takes the value of a variable, rejects it, or warns that Go Sidecar's variable
+/// has no effect.
 fn agent_reads(name: &str) -> bool {
     let Ok(config) = resolve(&[(name, "x")]) else {
         return true;

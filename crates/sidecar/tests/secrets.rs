@@ -1,5 +1,5 @@
-//! Files with secrets, broken in the ways in which people break them: no error, log line or `Debug` output repeats a part
-//! of the secret, in any encoding.
+//! Files with secrets, broken in the ways in which people break them: no error, log line or `Debug`
+//! output repeats a part of the secret, in any encoding.
 #![allow(
     clippy::unwrap_used,
     reason = "outside of test functions clippy does not see that this is a test"
@@ -183,7 +183,8 @@ async fn check(kind: &str, collect: impl AsyncFn(&Path, &mut Errors)) {
 
 /// Searches a text for parts of the secrets, in any encoding.
 fn expect_hidden(kind: &str, output: &str, secrets: &[Vec<u8>]) {
-    // A scan for each form would be slow, so a form is searched for only if the output has a window with its checksum.
+    // A scan for each form would be slow, so a form is searched for only if the output has a window
+    // with its checksum.
 
     let checksum = |part: &[u8]| crc32fast::hash(&part[..PART_BYTES]) as usize >> 8;
     let mut checksums = vec![false; 1 << 24];
@@ -552,8 +553,8 @@ impl Random {
 /// Variables, or files, by name.
 type Texts = Vec<(&'static str, String)>;
 
-/// The variables and files of an agent, with a secret wherever there can be one. Some settings exclude each other, so
-/// there are two variants.
+/// The variables and files of an agent, with a secret wherever there can be one. Some settings
+/// exclude each other, so there are two variants.
 fn secret_settings(random: &mut Random, port: u16, is_first: bool) -> (Texts, Texts) {
     let check = |kind: &str, args: String, headers: Value| {
         let service = json!({ "Name": "web", "Image": "a" });

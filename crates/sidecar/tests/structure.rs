@@ -1,8 +1,9 @@
-//! Checks of the sources: the folders of crates form layers, and modules have no unexplained import cycles.
+//! Checks of the sources: the folders of crates form layers, and modules have no unexplained import
+//! cycles.
 //!
-//! Each folder is a graph of its direct children, and a child includes everything below it. The folder's own file only
-//! assembles the children, so it is no node. A name that it re-exports counts for the child that defines the name.
-//! Cargo prevents cycles between crates.
+//! Each folder is a graph of its direct children, and a child includes everything below it. The
+//! folder's own file only assembles the children, so it is no node. A name that it re-exports
+//! counts for the child that defines the name. Cargo prevents cycles between crates.
 
 mod workspace;
 
@@ -75,7 +76,8 @@ fn word(text: &str) -> &str {
     &text[..end.unwrap_or(text.len())]
 }
 
-/// Parses the path or `use` tree at the start of `text` into `paths`, and returns the text after it.
+/// Parses the path or `use` tree at the start of `text` into `paths`, and returns the text after
+/// it.
 fn parse_tree<'a>(text: &'a str, prefix: &[String], paths: &mut Vec<Segments>) -> &'a str {
     let text = text.trim_start();
     if let Some(mut rest) = text.strip_prefix('{') {
@@ -190,7 +192,8 @@ fn defines(module: &Module, name: &str) -> bool {
     })
 }
 
-/// Returns the module that defines the item at `path`. It follows re-exports, unless they rename the item.
+/// Returns the module that defines the item at `path`. It follows re-exports, unless they rename
+/// the item.
 fn definer<'a>(modules: &'a Modules, path: &[String]) -> &'a Segments {
     let mut prefixes = (1..=path.len()).rev().map(|length| &path[..length]);
     let (name, module) = prefixes

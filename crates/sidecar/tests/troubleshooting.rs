@@ -1,5 +1,5 @@
-//! Checks that `docs/guides/troubleshooting.md` lists symptoms, and repeats no text of a problem or a log line: those would
-//! differ after the next change of the program.
+//! Checks that `docs/guides/troubleshooting.md` lists symptoms, and repeats no text of a problem or
+//! a log line: those would differ after the next change of the program.
 
 mod workspace;
 

@@ -1,4 +1,5 @@
-//! Advertised address of a running agent: chosen at the start, and updated when interfaces, routes or seeds change.
+//! Advertised address of a running agent: chosen at the start, and updated when interfaces, routes
+//! or seeds change.
 
 use std::{
     collections::BTreeSet,
@@ -47,8 +48,8 @@ fn bridge_addresses() -> BTreeSet<IpAddr> {
         .collect()
 }
 
-/// Returns the socket address for gossip. IPv6 peers cannot reach a socket that is bound to IPv4 only, so an
-/// advertised IPv6 address turns `0.0.0.0` into `::`.
+/// Returns the socket address for gossip. IPv6 peers cannot reach a socket that is bound to IPv4
+/// only, so an advertised IPv6 address turns `0.0.0.0` into `::`.
 pub(super) fn gossip_bind(config: &Config, advertised: &AdvertisedAddress) -> SocketAddr {
     let bind = config.gossip_bind;
     let is_any_v4 = bind.ip() == IpAddr::from(Ipv4Addr::UNSPECIFIED);

@@ -212,8 +212,8 @@ impl Agent {
         Some(tls)
     }
 
-    /// Serves the API. Cancels `api_logged` after logging the URL of the page, or the reason why the port cannot be
-    /// bound yet.
+    /// Serves the API. Cancels `api_logged` after logging the URL of the page, or the reason why
+    /// the port cannot be bound yet.
     fn start_http(&self, api: Api, api_logged: CancellationToken) {
         self.spawn(http::poll_status(api.clone()));
         let (address, entrance) = (self.config.http_bind, self.api_entrance().address);
@@ -236,8 +236,8 @@ impl Agent {
             api_logged.cancel();
             let ends = shutdown.clone();
             let serve = http::serve(listeners, api, shutdown);
-            // Withdraw the address at once: the next agent publishes its own while the last connections of this one
-            // drain.
+            // Withdraw the address at once: the next agent publishes its own while the last
+            // connections of this one drain.
             let withdraw = async {
                 ends.cancelled().await;
                 drop(beacon);
@@ -255,7 +255,8 @@ fn page_url(bound: SocketAddr, advertised: IpAddr, is_encrypted: bool) -> String
     format!("{scheme}://{}/", SocketAddr::new(ip, bound.port()))
 }
 
-/// Binds the API port, and retries while another process uses it. Reports the first failure and then cancels `api_logged`.
+/// Binds the API port, and retries while another process uses it. Reports the first failure and
+/// then cancels `api_logged`.
 async fn bind_api(address: SocketAddr, api_logged: &CancellationToken) -> TcpListener {
     let mut reporter = Reporter::default();
     loop {

@@ -145,8 +145,8 @@ impl Agent {
         };
     }
 
-    /// Starts the xDS server. It runs beside any other data plane and by default, as in Go Sidecar. `bind` is present
-    /// if Envoy is the data plane.
+    /// Starts the xDS server. It runs beside any other data plane and by default, as in Go Sidecar.
+    /// `bind` is present if Envoy is the data plane.
     fn start_xds(&self, planes: &Planes, bind: Option<IpAddr>) {
         let config = &self.config.envoy;
         let settings = envoy::Settings {
@@ -169,7 +169,8 @@ impl Agent {
         }
     }
 
-    /// Returns the built-in proxy: on Linux in a process that outlives the agent, elsewhere in the agent.
+    /// Returns the built-in proxy: on Linux in a process that outlives the agent, elsewhere in the
+    /// agent.
     fn builtin_plane(
         &self,
         bind: IpAddr,

@@ -10,7 +10,8 @@ use tokio::sync::watch;
 use super::Agent;
 
 impl Agent {
-    /// Starts the DNS server. It resolves the names of services to `services`, the address of the data plane.
+    /// Starts the DNS server. It resolves the names of services to `services`, the address of the
+    /// data plane.
     pub(super) fn start_dns(
         &self,
         services: Option<IpAddr>,

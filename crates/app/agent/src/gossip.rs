@@ -1,5 +1,5 @@
-//! Start-up of gossip and of the tasks that need only gossip: keys, advertised address, reachability tests, and
-//! join.
+//! Start-up of gossip and of the tasks that need only gossip: keys, advertised address,
+//! reachability tests, and join.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Start-up of the keys: those of gossip, the host's key pair, and the connections in which agents exchange them.
+//! Start-up of the keys: those of gossip, the host's key pair, and the connections in which agents
+//! exchange them.
 
 use std::{
     collections::BTreeMap,
@@ -83,7 +84,8 @@ impl Agent {
         Ok(Some(keys))
     }
 
-    /// Publishes the expelled hosts and the guests now, so that the first routes have them, and after each change.
+    /// Publishes the expelled hosts and the guests now, so that the first routes have them, and
+    /// after each change.
     fn publish_trust(&self, store: &KeyStore) {
         let (mut trust_rx, host_tx) = (store.subscribe(), self.host_tx.clone());
         publish_trust(&trust_rx.borrow_and_update(), &host_tx);

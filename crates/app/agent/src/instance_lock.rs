@@ -1,7 +1,8 @@
 //! Lock on a gossip port: only one agent per network namespace may use it, at any bind address.
 //!
-//! The port number names the control socket of the proxy and the kernel rules, through which an agent finds those of
-//! its predecessor. A second agent on the port would take over those of the first.
+//! The port number names the control socket of the proxy and the kernel rules, through which an
+//! agent finds those of its predecessor. A second agent on the port would take over those of the
+//! first.
 
 use std::{
     io,
@@ -15,8 +16,8 @@ use std::{
 use ::net::agent_port::AgentPort;
 use problem::Problem;
 
-/// Locks the port until the returned socket is dropped; `None` if the system refuses abstract sockets. The socket
-/// carries no data.
+/// Locks the port until the returned socket is dropped; `None` if the system refuses abstract
+/// sockets. The socket carries no data.
 pub(super) fn lock(gossip: SocketAddr) -> Result<Option<UnixDatagram>, Problem> {
     let name = format!("sidecar-agent-{}", gossip.port());
     let socket = net::SocketAddr::from_abstract_name(name)

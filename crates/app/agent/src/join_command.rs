@@ -64,7 +64,8 @@ pub(super) struct JoinCommands {
 pub(super) struct PendingJoinLine {
     /// The configuration that results from the new line.
     pub(super) config: Config,
-    /// How to stop the running agent: [`StopMode::Restart`] if the host stays in its current cluster.
+    /// How to stop the running agent: [`StopMode::Restart`] if the host stays in its current
+    /// cluster.
     pub(super) stop: StopMode,
 }
 
@@ -216,7 +217,8 @@ impl JoinCommands {
             && self.known_peers(agent).await.is_empty()
     }
 
-    /// Returns a line without seeds for a host that has no key, unless that would cut it off from other hosts.
+    /// Returns a line without seeds for a host that has no key, unless that would cut it off from
+    /// other hosts.
     async fn new_cluster_token(&self, agent: &Agent) -> Result<JoinToken, Problem> {
         let config = &agent.config;
         let (seeds, unresolved) = resolve(&config.join_settings(), &agent.resolver).await;
@@ -344,7 +346,8 @@ impl JoinCommands {
         is_own_address(address, agent.advertised(), self.gossip.local_addr())
     }
 
-    /// Returns the names of the other hosts of this host's cluster, including those that are down and may return.
+    /// Returns the names of the other hosts of this host's cluster, including those that are down
+    /// and may return.
     async fn known_peers(&self, agent: &Agent) -> Vec<String> {
         let live = self.gossip.members().into_iter().map(|member| member.name);
         let lost = self

@@ -1,8 +1,8 @@
 //! The agent, assembled in the order of the data flow. Start reading here.
 //!
-//! Discovery feeds health, and health feeds the catalog's writer, which exchanges records with other hosts by gossip.
-//! The writer publishes a [`View`] after each change: the catalog with its routes. Data planes, DNS, API and webhooks
-//! read it.
+//! Discovery feeds health, and health feeds the catalog's writer, which exchanges records with
+//! other hosts by gossip. The writer publishes a [`View`] after each change: the catalog with its
+//! routes. Data planes, DNS, API and webhooks read it.
 
 mod address;
 mod api;
@@ -83,8 +83,8 @@ struct Agent {
     host_tx: watch::Sender<LocalHost>,
     /// The job containers of this host's Compose projects.
     jobs_tx: watch::Sender<Jobs>,
-    /// Advertised address at the start; unspecified if there was none. A loopback address means that all hosts share
-    /// one machine.
+    /// Advertised address at the start; unspecified if there was none. A loopback address means
+    /// that all hosts share one machine.
     chosen_address: IpAddr,
     resolver: Resolver,
     statuses: Statuses,
@@ -119,8 +119,8 @@ struct RunningAgent {
     commands_tx: mpsc::Sender<WriterCommand>,
 }
 
-/// Runs the agent until one of `signals` ends it. After a change of the host's name or join line, it starts again with the
-/// configuration that `flags` resolve to then.
+/// Runs the agent until one of `signals` ends it. After a change of the host's name or join line,
+/// it starts again with the configuration that `flags` resolve to then.
 ///
 /// # Errors
 /// If gossip cannot start: its port is in use, or its keys or metadata are invalid.
@@ -140,7 +140,8 @@ pub fn run<'a>(
     })
 }
 
-/// Runs the agent under one name and join line. Returns the next configuration if one of them has changed.
+/// Runs the agent under one name and join line. Returns the next configuration if one of them has
+/// changed.
 async fn run_member(
     config: Config,
     version: Version<'static>,
@@ -148,7 +149,8 @@ async fn run_member(
     signals: &mut Signals,
 ) -> anyhow::Result<Option<Config>> {
     startup_log::log_settings(&config, version);
-    // This lock is taken first and released last, so an agent never finds its directories locked by its predecessor.
+    // This lock is taken first and released last, so an agent never finds its directories locked by
+    // its predecessor.
     #[cfg(target_os = "linux")]
     let _instance_lock = instance_lock::lock(config.gossip_bind)?;
     let (config, _directory_locks) = stored_state::lock_user_directories(config, flags)?;
@@ -237,8 +239,8 @@ async fn run_member(
 }
 
 impl Agent {
-    /// Starts all components in the order of the data flow. Each takes the outputs of earlier ones and returns its
-    /// own.
+    /// Starts all components in the order of the data flow. Each takes the outputs of earlier ones
+    /// and returns its own.
     async fn start(
         &self,
         advertised: AdvertisedAddress,
@@ -365,8 +367,9 @@ impl Agent {
         *self.advertise_tx.borrow()
     }
 
-    /// Stops all components. [`StopMode::Leave`] first announces that this host leaves, while everything still works.
-    /// Otherwise gossip stops last: peers suspect this host only after that.
+    /// Stops all components. [`StopMode::Leave`] first announces that this host leaves, while
+    /// everything still works. Otherwise gossip stops last: peers suspect this host only after
+    /// that.
     async fn stop(self, how: StopMode, running: RunningAgent) {
         let RunningAgent {
             gossip,

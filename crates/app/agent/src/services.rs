@@ -16,7 +16,8 @@ use tracing::info;
 
 use super::Agent;
 
-/// Capacity of the queues between discovery, health and the writer. Senders wait while a queue is full.
+/// Capacity of the queues between discovery, health and the writer. Senders wait while a queue is
+/// full.
 const QUEUE_DEPTH: usize = 1024;
 
 impl Agent {
@@ -79,8 +80,8 @@ impl Agent {
         events_rx
     }
 
-    /// Starts the health checks of discovered instances. Returns the receivers of checked instances, for the writer,
-    /// and of webhook URLs.
+    /// Starts the health checks of discovered instances. Returns the receivers of checked
+    /// instances, for the writer, and of webhook URLs.
     pub(super) fn start_health(
         &self,
         source_events_rx: mpsc::Receiver<(SourceName, SourceEvent)>,
@@ -111,7 +112,8 @@ impl Agent {
         (updates_rx, listeners_rx)
     }
 
-    /// Returns a dialer that also reaches the containers which discovery has found to be isolated from this host.
+    /// Returns a dialer that also reaches the containers which discovery has found to be isolated
+    /// from this host.
     fn instance_dialer(&self) -> Dialer {
         let host_rx = self.host_tx.subscribe();
         let resolver = self.resolver.clone().with_static_addresses(host_rx.clone());

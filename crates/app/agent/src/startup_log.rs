@@ -1,7 +1,7 @@
 //! Start-up log: a dozen lines that show whether the agent works, and how to add the next host.
 //!
-//! Each component logs its own line when it is up. This module logs the lines that belong to no component. All
-//! settings are shown by `sidecar config`.
+//! Each component logs its own line when it is up. This module logs the lines that belong to no
+//! component. All settings are shown by `sidecar config`.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -21,8 +21,8 @@ use tracing::info;
 
 use super::{Agent, join_state::JoinState};
 
-/// Settings that must be equal on two hosts for gossip between them. `SIDECAR_GOSSIP_KEY` is left out, as secrets are
-/// not logged.
+/// Settings that must be equal on two hosts for gossip between them. `SIDECAR_GOSSIP_KEY` is left
+/// out, as secrets are not logged.
 const SHARED_SETTINGS: [&str; 6] = [
     variables::CLUSTER_NAME.name(),
     variables::GOSSIP_KEY_FILE.name(),
@@ -64,8 +64,8 @@ pub(super) fn log_gossip(advertised: &AdvertisedAddress, gossip: &memberlist::Ha
 }
 
 impl Agent {
-    /// Logs how the next host can join, once this host routes and the API has logged its address (`api_logged`). Logs
-    /// `ready` when the start-up is complete.
+    /// Logs how the next host can join, once this host routes and the API has logged its address
+    /// (`api_logged`). Logs `ready` when the start-up is complete.
     pub(super) fn start_startup_log(
         &self,
         api_logged: CancellationToken,
@@ -106,8 +106,8 @@ fn log_ready(snapshot: &Snapshot, state: JoinState) {
     );
 }
 
-/// Returns how to join another host to this one: by a join line, unless this host has its own settings for seeds or keys.
-/// `None` if other hosts cannot reach this one.
+/// Returns how to join another host to this one: by a join line, unless this host has its own
+/// settings for seeds or keys. `None` if other hosts cannot reach this one.
 fn join_advice(config: &Config, advertised: IpAddr) -> Option<String> {
     if advertised.is_loopback() {
         return None;

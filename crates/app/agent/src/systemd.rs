@@ -1,7 +1,9 @@
-//! Status notifications to systemd (`Type=notify`), see sd_notify(3). Does nothing without `NOTIFY_SOCKET`.
+//! Status notifications to systemd (`Type=notify`), see sd_notify(3). Does nothing without
+//! `NOTIFY_SOCKET`.
 //!
-//! The agent reports `READY` when its proxy serves the first routes, so that a rolling `systemctl restart` over all
-//! hosts takes no service away. The watchdog is notified only while the catalog's single writer responds.
+//! The agent reports `READY` when its proxy serves the first routes, so that a rolling
+//! `systemctl restart` over all hosts takes no service away. The watchdog is notified only while
+//! the catalog's single writer responds.
 
 use std::io;
 

@@ -1,4 +1,5 @@
-//! Start of the gossip member, whose keys and TCP port also serve the tunnels. Only Linux hosts accept tunnels.
+//! Start of the gossip member, whose keys and TCP port also serve the tunnels. Only Linux hosts
+//! accept tunnels.
 
 use std::sync::Arc;
 

@@ -112,7 +112,8 @@ impl Agent {
             outputs,
         );
 
-        // Not tracked: the task ends after the leave messages, when the last sender of commands is dropped.
+        // Not tracked: the task ends after the leave messages, when the last sender of commands is
+        // dropped.
         sys::task::spawn(registry.run(Inputs {
             local_rx,
             gossip_rx: gossip.events_rx,

@@ -1,7 +1,7 @@
 //! API tokens for programs on other hosts, read from a file that may change while the agent runs.
 //!
-//! The file is applied as a whole or not at all: while it is missing or invalid, the current tokens remain valid.
-//! Errors and log lines never contain any part of a token.
+//! The file is applied as a whole or not at all: while it is missing or invalid, the current tokens
+//! remain valid. Errors and log lines never contain any part of a token.
 
 use std::{
     fmt, io,
@@ -70,8 +70,8 @@ impl Tokens {
         self.0.is_empty()
     }
 
-    /// Returns `true` if the given token is valid. The comparison takes constant time and reveals only the length of a
-    /// token.
+    /// Returns `true` if the given token is valid. The comparison takes constant time and reveals
+    /// only the length of a token.
     pub fn accept(&self, given: &[u8]) -> bool {
         let same = |token: &Zeroizing<String>| token.as_bytes().ct_eq(given);
         let all = self.0.iter().map(same);
@@ -121,8 +121,8 @@ fn read(path: &Path, read: io::Result<Zeroizing<String>>) -> Result<Tokens, Toke
     parse_file(path, &text)
 }
 
-/// Updates `tokens` from the file until `shutdown`. Before the first successful read there are no tokens, so no token
-/// is accepted.
+/// Updates `tokens` from the file until `shutdown`. Before the first successful read there are no
+/// tokens, so no token is accepted.
 pub async fn watch_token_file(
     path: PathBuf,
     tokens_tx: watch::Sender<Arc<Tokens>>,

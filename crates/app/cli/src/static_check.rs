@@ -1,8 +1,8 @@
 //! `sidecar static check`: preview of the services, checks and routes of a static file.
 //!
-//! The static source reads the file, `health` plans the checks and `routes` derives the routes, all with the
-//! configuration that an agent has in this environment, so the preview matches the agent. Services of other hosts are
-//! unknown here; one of them may own a ServicePort.
+//! The static source reads the file, `health` plans the checks and `routes` derives the routes, all
+//! with the configuration that an agent has in this environment, so the preview matches the agent.
+//! Services of other hosts are unknown here; one of them may own a ServicePort.
 
 use std::{
     collections::BTreeSet,
@@ -122,7 +122,8 @@ fn unrouted_warning(service: &Service, free: u16) -> Option<String> {
     ))
 }
 
-/// Returns the result as JSON: `valid`, and with it the announced services and routes, or the `error`.
+/// Returns the result as JSON: `valid`, and with it the announced services and routes, or the
+/// `error`.
 ///
 /// # Errors
 /// None in practice: encoding plain values does not fail.

@@ -117,8 +117,8 @@ impl AddressSelector {
     }
 }
 
-/// Returns the address that an agent with this configuration would advertise, as far as it is known without DNS
-/// lookups.
+/// Returns the address that an agent with this configuration would advertise, as far as it is known
+/// without DNS lookups.
 ///
 /// # Errors
 /// No network interface has a suitable address.
@@ -126,7 +126,8 @@ pub fn advertise_address(config: &Config) -> Result<IpAddr, Problem> {
     Ok(advertised(config)?.ip)
 }
 
-/// Returns the other addresses of this host that are as suitable as `chosen`; none if the settings have decided.
+/// Returns the other addresses of this host that are as suitable as `chosen`; none if the settings
+/// have decided.
 pub fn other_addresses(config: &Config, chosen: IpAddr) -> Vec<IpAddr> {
     if !advertised(config).is_ok_and(|address| address.rule == SelectionRule::Interface) {
         return Vec::new();

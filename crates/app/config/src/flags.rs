@@ -67,7 +67,8 @@ impl FromArgMatches for SettingFlags {
 }
 
 impl AgentFlags {
-    /// Resolves the configuration from these flags, the environment of this process, and the stored join line.
+    /// Resolves the configuration from these flags, the environment of this process, and the stored
+    /// join line.
     ///
     /// # Errors
     /// Returns all errors at once.
@@ -138,11 +139,11 @@ impl AgentFlags {
     }
 }
 
-/// Returns the environment variables of this process. U+FFFD stands for bytes that are not UTF-8, so that
-/// [`ConfigError::for_invalid_character`] finds them.
+/// Returns the environment variables of this process. U+FFFD stands for bytes that are not UTF-8,
+/// so that [`ConfigError::for_invalid_character`] finds them.
 ///
-/// Container engines and systemd pass the values of environment files with their quotes, so these are removed, as are
-/// invisible characters at the edges.
+/// Container engines and systemd pass the values of environment files with their quotes, so these
+/// are removed, as are invisible characters at the edges.
 pub fn environment() -> BTreeMap<String, String> {
     let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
     normalise_values(

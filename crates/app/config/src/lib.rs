@@ -159,7 +159,8 @@ pub struct Config {
     pub warnings: Vec<String>,
     /// Whether a variable with an unknown name seems meant to hold the gossip key or join line.
     pub has_misnamed_key: bool,
-    /// Whether `sidecar join` or `invite` has stored a join line, even if a key in the settings takes precedence.
+    /// Whether `sidecar join` or `invite` has stored a join line, even if a key in the settings
+    /// takes precedence.
     pub has_stored_line: bool,
     /// Directories that replace the defaults for a user other than root.
     pub user_directories: UserDirectories,
@@ -353,7 +354,8 @@ impl Config {
         Err(reader.errors)
     }
 
-    /// Adds the content of the join token, the printed settings, and the warnings about valid values.
+    /// Adds the content of the join token, the printed settings, and the warnings about valid
+    /// values.
     fn complete(&mut self, mut reader: Reader<'_>) {
         if let GossipKeys::Token(token) = &self.gossip_security.keys {
             for seed in seeds_of(token) {

@@ -29,7 +29,8 @@ impl Config {
         })
     }
 
-    /// Returns the settings that differ from their defaults, as shell assignments. Secrets are hidden.
+    /// Returns the settings that differ from their defaults, as shell assignments. Secrets are
+    /// hidden.
     pub fn non_default_assignments(&self) -> String {
         Vec::from_iter(
             self.non_default_settings()
@@ -119,15 +120,16 @@ pub fn settings_response(config: &Config) -> String {
     })
 }
 
-/// Returns the network namespace of this process, such as `net:[4026531840]`. `None` except on Linux.
+/// Returns the network namespace of this process, such as `net:[4026531840]`. `None` except on
+/// Linux.
 pub fn network_namespace() -> Option<String> {
     let link = std::fs::read_link("/proc/self/ns/net").ok()?;
     Some(link.display().to_string())
 }
 
-/// Returns the configuration as JSON: `valid`, and with it every setting with its origin, the warnings and the
-/// comparison with the running agent (`null` if there is none), or all errors. `service` has the findings about the
-/// settings of the systemd service, if there are any.
+/// Returns the configuration as JSON: `valid`, and with it every setting with its origin, the
+/// warnings and the comparison with the running agent (`null` if there is none), or all errors.
+/// `service` has the findings about the settings of the systemd service, if there are any.
 pub fn json(
     outcome: &Result<Config, Vec<ConfigError>>,
     running: Option<&impl Serialize>,

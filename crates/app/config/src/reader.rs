@@ -17,8 +17,9 @@ use super::{
 const TRAILING_COMMENT_HINT: &str =
     "a # and the text after it are part of the value; move a comment to a line of its own";
 
-/// Reads settings by precedence and collects errors. An invalid value is replaced by the default, so that the other
-/// settings are checked, too; the caller must not use any value while there are errors.
+/// Reads settings by precedence and collects errors. An invalid value is replaced by the default,
+/// so that the other settings are checked, too; the caller must not use any value while there are
+/// errors.
 #[expect(
     missing_debug_implementations,
     reason = "the variables may hold secrets"
@@ -43,8 +44,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Returns the value of a setting, and records it for printing. No part of a secret appears in a recorded setting or in
-    /// an error.
+    /// Returns the value of a setting, and records it for printing. No part of a secret appears in
+    /// a recorded setting or in an error.
     pub fn get<T>(&mut self, row: &Row<T>) -> T {
         let Variable { name, default, .. } = row.variable;
         let (mut text, given_as, origin) = self.find(&row.variable);
@@ -174,7 +175,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Whether a `#` begins or ends a word. systemd removes the blanks after a quoted value, so `"a" # b` arrives as `a# b`.
+/// Whether a `#` begins or ends a word. systemd removes the blanks after a quoted value, so
+/// `"a" # b` arrives as `a# b`.
 fn has_comment(text: &str) -> bool {
     let mut words = text.split_whitespace();
     words.any(|word| word.starts_with('#') || word.ends_with('#'))

@@ -25,7 +25,8 @@ pub struct Variable {
     pub default: &'static str,
     /// One sentence for the help.
     pub help: &'static str,
-    /// Whether the value is a shell command: it keeps its quotes, and the API hides it, as it may have a password.
+    /// Whether the value is a shell command: it keeps its quotes, and the API hides it, as it may
+    /// have a password.
     pub(super) is_command: bool,
     /// Whether the fallbacks apply if `name` is set but empty.
     pub(super) is_unset_if_empty: bool,

@@ -25,7 +25,8 @@ pub struct ApiConfig {
     pub tls: Option<TlsFiles>,
 }
 
-/// Keys of gossip, the switches for enabling encryption in steps, the label, and the allowed networks.
+/// Keys of gossip, the switches for enabling encryption in steps, the label, and the allowed
+/// networks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GossipSecurity {
     /// `SIDECAR_JOIN`, `SIDECAR_GOSSIP_KEY` or `SIDECAR_GOSSIP_KEY_FILE`.
@@ -112,7 +113,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Rejects `SIDECAR_PRIVATE` without any setting for a gossip key. An invalid key has its own error.
+    /// Rejects `SIDECAR_PRIVATE` without any setting for a gossip key. An invalid key has its own
+    /// error.
     pub(super) fn require_key(&mut self) {
         let has_key = self.has_value(&GOSSIP_KEY) || self.has_value(&GOSSIP_KEY_FILE);
         if !has_key && !self.has_value(&JOIN) {

@@ -349,8 +349,8 @@ fn why_ignored(
     })
 }
 
-/// Returns `IgnoreReason::Replaced` if a later assignment sets `variable` to a different value. Two join
-/// lines with the same key count as equal.
+/// Returns `IgnoreReason::Replaced` if a later assignment sets `variable` to a different value. Two
+/// join lines with the same key count as equal.
 fn overridden_reason(variable: &str, value: &str, later: &[Entry]) -> Option<IgnoreReason> {
     let (number, last) = later.iter().rev().find_map(|entry| match &entry.content {
         EntryContent::Assignment { name, value } if name == variable => {

@@ -14,7 +14,8 @@ use net::{connector::Address, http_client::without_credentials};
 
 use super::{Reader, parse::name_pattern, variables::*};
 
-/// Variables with the address of the API server, which the kubelet sets in every container. This server has TLS.
+/// Variables with the address of the API server, which the kubelet sets in every container. This
+/// server has TLS.
 const POD_HOST: &str = "KUBERNETES_SERVICE_HOST";
 const POD_PORT: &str = "KUBERNETES_SERVICE_PORT";
 /// Ports on which an explicitly configured API server uses TLS. Go Sidecar knows only the first.

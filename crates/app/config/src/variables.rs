@@ -1,5 +1,6 @@
-//! Table of the agent's settings. A row has the name, older names, flag, default, parser and help of one setting. The
-//! flags, `sidecar help variables`, the manual page, `sidecar config` and the table in the manual derive from the rows.
+//! Table of the agent's settings. A row has the name, older names, flag, default, parser and help
+//! of one setting. The flags, `sidecar help variables`, the manual page, `sidecar config` and the
+//! table in the manual derive from the rows.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -26,7 +27,8 @@ use super::{
     row::{Argument::*, Row, Variable, row},
 };
 
-/// Declares a typed constant for each row, which [`Reader::get`](super::Reader::get) takes, and lists all rows.
+/// Declares a typed constant for each row, which [`Reader::get`](super::Reader::get) takes, and
+/// lists all rows.
 macro_rules! table {
     ($($constant:ident: $value:ty = $row:expr;)*) => {
         $(pub const $constant: Row<$value> = $row;)*
@@ -319,7 +321,8 @@ const COMMON: [&str; 11] = [
     LOGGING_LEVEL.name(),
 ];
 
-/// Headings of the other settings in the help, each with the first row of the table that it applies to.
+/// Headings of the other settings in the help, each with the first row of the table that it applies
+/// to.
 const GROUPS: [(&str, &str); 12] = [
     (CLUSTER_NAME.name(), "Cluster"),
     (GOSSIP_KEY.name(), "Encryption and access"),

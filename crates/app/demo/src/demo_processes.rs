@@ -18,8 +18,10 @@ use tokio::{
 
 /// Hosts with an agent, by the last byte of their loopback address.
 pub(super) const HOSTS: RangeInclusive<u8> = 1..=3;
-// All ports differ from those of an installed agent and of the manual's examples, so that the demo runs beside them.
-/// Gossip port of the first agent. Each agent has its own port, since the port number identifies its built-in proxy.
+// All ports differ from those of an installed agent and of the manual's examples, so that the demo
+// runs beside them.
+/// Gossip port of the first agent. Each agent has its own port, since the port number identifies
+/// its built-in proxy.
 const GOSSIP_PORT: u16 = 17946;
 const HTTP_PORT: u16 = 17777;
 /// Delay before a stopped process is restarted.
@@ -175,8 +177,8 @@ impl DemoProcesses {
         let log = log.with_context(|| format!("cannot write {}", path.display()))?;
         let mut command = Command::new(std::env::current_exe().context("cannot find this binary")?);
         command.args(arguments).arg("--with-parent");
-        // The child gets its own process group, so that Ctrl-C reaches only the demo, which stops its children in
-        // order.
+        // The child gets its own process group, so that Ctrl-C reaches only the demo, which stops
+        // its children in order.
         command.process_group(0).kill_on_drop(true);
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("SIDECAR_") {
@@ -197,7 +199,8 @@ impl DemoProcesses {
         Ok(())
     }
 
-    /// Checks that every address and port is free, so that an error appears here and not in three log files.
+    /// Checks that every address and port is free, so that an error appears here and not in three
+    /// log files.
     pub(super) fn check_ports() -> anyhow::Result<()> {
         for host in HOSTS {
             let ip = IpAddr::from(address(host));

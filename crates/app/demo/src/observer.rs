@@ -1,5 +1,5 @@
-//! Comparison of all agents' views: one line per change, with the time from the first agent that reported it to the
-//! last. Pure.
+//! Comparison of all agents' views: one line per change, with the time from the first agent that
+//! reported it to the last. Pure.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -33,7 +33,8 @@ struct PendingChange {
 pub(super) struct Observer {
     names: Vec<String>,
     views: Vec<Option<InstanceStatuses>>,
-    /// Whether every agent has responded once. Before that, "all agents" would mean the first one to start.
+    /// Whether every agent has responded once. Before that, "all agents" would mean the first one
+    /// to start.
     complete: bool,
     /// Last status that all agents agreed on.
     agreed: HashMap<(String, String), Status>,
@@ -100,7 +101,8 @@ impl Observer {
             _ => format!("all {answering} hosts"),
         };
         let completed = self.pending.extract_if(.., |key, pending| {
-            // Gossip of a restarted agent may reach the others before its own first report arrives here.
+            // Gossip of a restarted agent may reach the others before its own first report arrives
+            // here.
             let mut agents = self.names.iter().zip(&self.views);
             let is_awaited = pending.to == Status::Alive
                 && agents.any(|(name, view)| *name == key.0 && view.is_none());

@@ -1,5 +1,5 @@
-//! Minimal web server for the demo and for experiments. It returns its name, can call other services, and its
-//! health can be changed by a request.
+//! Minimal web server for the demo and for experiments. It returns its name, can call other
+//! services, and its health can be changed by a request.
 
 use std::{
     net::SocketAddr,
@@ -44,7 +44,8 @@ struct NewHealth {
     status: u16,
 }
 
-/// Serves until SIGTERM or SIGINT. The first process of a container ignores them unless it installs handlers.
+/// Serves until SIGTERM or SIGINT. The first process of a container ignores them unless it installs
+/// handlers.
 ///
 /// # Errors
 /// If a URL is invalid, the address cannot be bound, or signal handlers cannot be installed.
@@ -91,7 +92,8 @@ pub(crate) async fn responds(client: &HttpClient, url: &str) -> bool {
 
 async fn respond(State(service): State<Arc<SampleService>>) -> String {
     for url in &service.calls {
-        // A failure is not passed on: in the demo, the loss of one agent would look like lost requests on all hosts.
+        // A failure is not passed on: in the demo, the loss of one agent would look like lost
+        // requests on all hosts.
         responds(&service.client, url).await;
     }
     format!("{}\n", service.name)

@@ -1,10 +1,11 @@
 //! `sidecar haproxy-api`: drives HAProxy for an agent over HTTP, so that either can be replaced
 //! alone, or so that HAProxy on a laptop follows a remote agent.
 //!
-//! The companion receives states ([`mirror`]) at `POST /update` ([`api`]), as a listener of the agent, or follows the
-//! agent's watch ([`source`]). It drives HAProxy with the agent's own code ([`drivers::haproxy`]). The last applied
-//! state stays in force until a better one arrives: an agent that is unreachable, not ready or sends invalid data
-//! takes nothing out of service. Nor does the end of the companion, which leaves HAProxy as it is.
+//! The companion receives states ([`mirror`]) at `POST /update` ([`api`]), as a listener of the
+//! agent, or follows the agent's watch ([`source`]). It drives HAProxy with the agent's own code
+//! ([`drivers::haproxy`]). The last applied state stays in force until a better one arrives: an
+//! agent that is unreachable, not ready or sends invalid data takes nothing out of service. Nor
+//! does the end of the companion, which leaves HAProxy as it is.
 
 mod api;
 mod mirror;
@@ -91,8 +92,8 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
             "fetching states from this URL"
         );
         let source = StateClient::new(client.clone(), &url);
-        // With `follow`, each watch event triggers a fetch. Otherwise states are posted, and fetched only at the
-        // start and after a possibly missed change.
+        // With `follow`, each watch event triggers a fetch. Otherwise states are posted, and
+        // fetched only at the start and after a possibly missed change.
         let every = match settings.follow {
             Some(_) => Duration::ZERO,
             None => REFETCH_INTERVAL,

@@ -143,8 +143,8 @@ impl StateMirror {
     }
 
     /// Accepts a fetched state with any timestamp, since it is current. `before` is the value of
-    /// [`StateMirror::accepted_count`] at the start of the fetch. If a newer state was posted since then, the fetched
-    /// one is ignored.
+    /// [`StateMirror::accepted_count`] at the start of the fetch. If a newer state was posted since
+    /// then, the fetched one is ignored.
     pub(super) fn apply_fetched(&mut self, document: StateDocument, before: u64) -> ApplyOutcome {
         if self.accepted_count != before && self.is_older(&document) {
             return ApplyOutcome::Stale;
@@ -163,8 +163,8 @@ impl StateMirror {
         current.is_some_and(|current| document.last_changed < current.last_changed)
     }
 
-    /// Accepts a posted state unless it is older. With equal timestamps the later post wins, as several changes may
-    /// share one.
+    /// Accepts a posted state unless it is older. With equal timestamps the later post wins, as
+    /// several changes may share one.
     pub(super) fn apply_post(&mut self, post: PostedState) -> ApplyOutcome {
         if self.is_older(&post.state) {
             return ApplyOutcome::Stale;
@@ -181,8 +181,8 @@ impl StateMirror {
         self.current.as_ref().map(StateDocument::alive_count)
     }
 
-    /// Returns the snapshot that HAProxy serves, if there is a state: the subscribed services. Its version is the
-    /// number of accepted states.
+    /// Returns the snapshot that HAProxy serves, if there is a state: the subscribed services. Its
+    /// version is the number of accepted states.
     pub(super) fn snapshot(&self) -> Option<Snapshot> {
         let mut snapshot = self.current.as_ref()?.snapshot.clone();
         if !self.subscribed.is_empty() {

@@ -58,7 +58,8 @@ pub struct Settings {
     pub bind_ip: IpAddr,
     /// Settings of HAProxy.
     pub haproxy: HaproxyConfig,
-    /// URL of the full state, fetched at the start and after a possibly missed change; `None` disables fetches.
+    /// URL of the full state, fetched at the start and after a possibly missed change; `None`
+    /// disables fetches.
     pub state_url: Option<String>,
     /// `HOST:PORT` of the agent to follow; `None` waits for posted states.
     pub follow: Option<String>,

@@ -1,4 +1,5 @@
-//! Client that fetches states from an agent's API, and rejects those of an agent that is still starting.
+//! Client that fetches states from an agent's API, and rejects those of an agent that is still
+//! starting.
 
 use std::time::{Duration, Instant};
 
@@ -55,7 +56,8 @@ pub(super) struct StateClient {
     url: String,
     /// When the agent started responding; `None` while it is unreachable.
     responding_since: Option<Instant>,
-    /// Whether the agent was ever unreachable. If not, it started before the companion and counts as settled.
+    /// Whether the agent was ever unreachable. If not, it started before the companion and counts
+    /// as settled.
     was_unreachable: bool,
 }
 
@@ -107,7 +109,8 @@ impl StateClient {
         Ok(document)
     }
 
-    /// Returns `true` if the agent reports that it is ready, and `false` if it does not report readiness.
+    /// Returns `true` if the agent reports that it is ready, and `false` if it does not report
+    /// readiness.
     async fn is_ready(&self) -> Result<bool, FetchError> {
         let Some(url) = sibling_url(&self.url, "/ready") else {
             return Ok(false);
@@ -165,8 +168,8 @@ fn sibling_url(url: &str, path: &str) -> Option<String> {
     Some(format!("{scheme}://{authority}{path}"))
 }
 
-/// Watches an agent, and notifies `refetch_tx` of possible changes: at the start of each watch and after each message.
-/// Retries for ever.
+/// Watches an agent, and notifies `refetch_tx` of possible changes: at the start of each watch and
+/// after each message. Retries for ever.
 pub(super) async fn watch(
     client: HttpClient,
     authority: String,

@@ -24,7 +24,8 @@ pub struct PortClaim {
 }
 
 impl PortClaim {
-    /// Returns the claim of a port of `record`; `None` without a ServicePort, or for an unknown protocol or mode.
+    /// Returns the claim of a port of `record`; `None` without a ServicePort, or for an unknown
+    /// protocol or mode.
     pub fn from_port(record: &Service, port: &Port) -> Option<Self> {
         let protocol = port.protocol().filter(|_| port.service_port != 0)?;
         let mode = match protocol {
@@ -91,7 +92,8 @@ pub(crate) struct ClaimIndex {
 }
 
 impl ClaimIndex {
-    /// Replaces the claims of an instance, given its previous and its current record as readers see them.
+    /// Replaces the claims of an instance, given its previous and its current record as readers see
+    /// them.
     pub(crate) fn replace(&mut self, before: Option<&Service>, now: Option<&Service>) {
         let [before, now] =
             [before, now].map(|record| record.filter(|record| !record.is_tombstone()));

@@ -1,10 +1,11 @@
 //! Hosts that have died or left, with the instances that the dead ones had.
 //!
-//! These entries are for people and alerts. No route, record or digest depends on them, so they can outlast the records
-//! of their host and pass between agents without reviving an instance.
+//! These entries are for people and alerts. No route, record or digest depends on them, so they can
+//! outlast the records of their host and pass between agents without reviving an instance.
 //!
-//! When a rebooted or dead host returns, Docker may have reassigned the ports from `-P`. Instances with a published port
-//! of 32768 or above therefore stay `Unknown` until the new agent has rediscovered them.
+//! When a rebooted or dead host returns, Docker may have reassigned the ports from `-P`. Instances
+//! with a published port of 32768 or above therefore stay `Unknown` until the new agent has
+//! rediscovered them.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -30,7 +31,8 @@ pub enum Departure {
     Left,
 }
 
-/// A former member. Its JSON form is stored, and sent to other agents: keys are added, never changed.
+/// A former member. Its JSON form is stored, and sent to other agents: keys are added, never
+/// changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DepartedHost {
     /// The host's name.

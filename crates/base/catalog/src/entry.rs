@@ -8,13 +8,13 @@ use std::{sync::Arc, time::Duration};
 
 use crate::{ExpiryPolicy, Service, Status, digest::IdentityHash};
 
-/// Lifespan of a record that must be refreshed. Without a refresh in this time it reads as a tombstone (Go Sidecar:
-/// 80 s).
+/// Lifespan of a record that must be refreshed. Without a refresh in this time it reads as a
+/// tombstone (Go Sidecar: 80 s).
 pub const LIFESPAN: Duration = Duration::from_secs(80);
 /// Lifespan of draining records (Go Sidecar: 10 min).
 pub const DRAINING_LIFESPAN: Duration = Duration::from_secs(10 * 60);
-/// Retention time of tombstones, and of records of hosts that are down, so that older records of dead instances
-/// cannot return (Go Sidecar: 3 h).
+/// Retention time of tombstones, and of records of hosts that are down, so that older records of
+/// dead instances cannot return (Go Sidecar: 3 h).
 pub const TOMBSTONE_LIFESPAN: Duration = Duration::from_secs(3 * 3600);
 
 /// Membership state of a host, as known from gossip.
@@ -37,8 +37,8 @@ pub(crate) enum Validity {
     Unverified,
 }
 
-/// Stored record with its derived view. Independent of the time of receipt, so that hosts with the same knowledge
-/// hold equal values.
+/// Stored record with its derived view. Independent of the time of receipt, so that hosts with the
+/// same knowledge hold equal values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RecordEntry {
     /// Record as its origin wrote it.
@@ -138,8 +138,8 @@ impl RecordEntry {
         )
     }
 
-    /// Time from receipt to the record's deadline: a live record then expires, a tombstone is forgotten. `None` if
-    /// the record lasts as long as its host's state.
+    /// Time from receipt to the record's deadline: a live record then expires, a tombstone is
+    /// forgotten. `None` if the record lasts as long as its host's state.
     pub(crate) fn lifetime(&self, presence: Presence) -> Option<Duration> {
         match presence {
             Presence::Down => None,

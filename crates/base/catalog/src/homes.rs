@@ -62,7 +62,8 @@ pub struct HomeDecision {
     /// Whether a later decision was made in knowledge of this one.
     #[serde(default)]
     pub is_replaced: bool,
-    /// The deciding host, and the client if that was on another machine. For display only; agents before 0.6.0 drop it.
+    /// The deciding host, and the client if that was on another machine. For display only; agents
+    /// before 0.6.0 drop it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub by: String,
 }

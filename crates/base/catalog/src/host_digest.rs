@@ -55,7 +55,8 @@ impl HostDigest {
     }
 }
 
-/// Identifies a host in an [`HostDigests`]. The hash is the same in all versions and on all machines.
+/// Identifies a host in an [`HostDigests`]. The hash is the same in all versions and on all
+/// machines.
 fn host_hash(name: &str) -> u64 {
     xxh3_64(name.as_bytes())
 }

@@ -52,7 +52,8 @@ impl HostLoad {
     }
 }
 
-/// Precedence of an instance for the ports of its host: few ports first, then the oldest, then by ID.
+/// Precedence of an instance for the ports of its host: few ports first, then the oldest, then by
+/// ID.
 pub(crate) type Rank<'a> = (usize, Timestamp, &'a str);
 
 pub(crate) fn rank(record: &Service) -> Rank<'_> {

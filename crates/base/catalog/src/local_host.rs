@@ -16,16 +16,19 @@ use crate::{
 pub struct LocalHost {
     /// Address in the cluster, if known.
     pub address: Option<IpAddr>,
-    /// Ports at `address` that this host reaches at the address of an interface instead, as it is behind NAT.
+    /// Ports at `address` that this host reaches at the address of an interface instead, as it is
+    /// behind NAT.
     pub local_ports: BTreeMap<(Protocol, u16), IpAddr>,
-    /// Ports at `address` that this host reaches at a loopback address instead: the static file has them under one of the
-    /// `own_names`, and their servers may admit local clients only from there.
+    /// Ports at `address` that this host reaches at a loopback address instead: the static file has
+    /// them under one of the `own_names`, and their servers may admit local clients only from
+    /// there.
     pub loopback_ports: BTreeMap<(Protocol, u16), IpAddr>,
     /// The bind address, at which each host serves the ServicePorts locally.
     pub bind: Option<IpAddr>,
     /// Addresses of bridges inside this host. Other hosts may have the same.
     pub inner: BTreeSet<IpAddr>,
-    /// Ports that containers of this host publish, those of stopped ones included, which need them to start.
+    /// Ports that containers of this host publish, those of stopped ones included, which need them
+    /// to start.
     pub published: BTreeSet<(Protocol, u16)>,
     /// Whether the Docker daemon has yet to list the published ports. Routes derived before that
     /// would give them to HAProxy or Envoy.
@@ -35,7 +38,8 @@ pub struct LocalHost {
     pub expected: BTreeSet<u16>,
     /// Whether packets to a port of the bind address can be redirected to another port.
     pub can_redirect: bool,
-    /// Whether the kernel can give the connections for a port of the bind address to any socket of the proxy.
+    /// Whether the kernel can give the connections for a port of the bind address to any socket of
+    /// the proxy.
     pub can_steer: bool,
     /// Ports of the agent itself. Containers may use them at the bind address.
     pub agent_ports: Vec<u16>,
@@ -83,7 +87,8 @@ impl LocalHost {
         self.address == Some(ip) || self.local_ports.values().any(|local| *local == ip)
     }
 
-    /// Returns the address at which this host reaches a port that one of its own instances announces.
+    /// Returns the address at which this host reaches a port that one of its own instances
+    /// announces.
     pub fn local_address_for(&self, protocol: Protocol, announced: SocketAddr) -> SocketAddr {
         let port = (protocol, announced.port());
         let local = self

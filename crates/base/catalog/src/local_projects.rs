@@ -1,4 +1,5 @@
-//! Facts about the containers that Compose runs on this host, for projects that are spread over hosts.
+//! Facts about the containers that Compose runs on this host, for projects that are spread over
+//! hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct LocalProjects {
     /// Running containers that this host's placement does not cover, by `PROJECT/SERVICE`.
     pub uncovered: BTreeMap<String, UnplacedContainer>,
-    /// Services for which a stand-in may still wait, by `PROJECT/SERVICE`, each with all known services of its project.
+    /// Services for which a stand-in may still wait, by `PROJECT/SERVICE`, each with all known
+    /// services of its project.
     pub pending: BTreeMap<String, BTreeSet<String>>,
     /// The services in `pending` whose stand-in has never been healthy, so that Compose does not
     /// start their dependents.
@@ -16,7 +18,8 @@ pub struct LocalProjects {
     pub stand_ins: BTreeSet<String>,
     /// Services with a running caller, whose stand-in for such callers is stopped or missing.
     pub absent_stand_ins: BTreeSet<String>,
-    /// Services with the label `SidecarDirect` and a running caller, each with the short IDs of its running containers.
+    /// Services with the label `SidecarDirect` and a running caller, each with the short IDs of its
+    /// running containers.
     pub direct: BTreeMap<String, Vec<String>>,
 }
 

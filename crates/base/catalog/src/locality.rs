@@ -32,8 +32,8 @@ pub enum LocalityPolicy {
 }
 
 impl LocalityPolicy {
-    /// Parses `host`, `zone` and `any`, in any case and with blanks around them. `any` and an empty text are no
-    /// preference; any other text is an error.
+    /// Parses `host`, `zone` and `any`, in any case and with blanks around them. `any` and an empty
+    /// text are no preference; any other text is an error.
     ///
     /// # Errors
     /// The unknown text.

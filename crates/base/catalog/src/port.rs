@@ -73,8 +73,8 @@ pub enum ClaimState {
     /// The service has the port. Also the state of all claims of older agents and Go Sidecars.
     #[default]
     Holding,
-    /// The service has the port until the host of the previous owner returns. Older agents drop this claim state from records
-    /// that they pass on, since they must route the port.
+    /// The service has the port until the host of the previous owner returns. Older agents drop
+    /// this claim state from records that they pass on, since they must route the port.
     Acting,
     /// The claim has no effect: the port or the mode belongs to other instances.
     Waiting,
@@ -112,7 +112,8 @@ pub enum PortAccess {
 }
 
 impl Port {
-    /// Whether the text in [`Self::ip`] is a DNS name. A mistyped address such as `10.0.0.300` is not.
+    /// Whether the text in [`Self::ip`] is a DNS name. A mistyped address such as `10.0.0.300` is
+    /// not.
     pub fn is_dns_name(ip: &str) -> bool {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         let mut labels = ip.strip_suffix('.').unwrap_or(ip).split('.');
@@ -132,7 +133,8 @@ impl Port {
         !self.is_private() && self.port >= ASSIGNED_MIN
     }
 
-    /// Whether its address is valid only on its own host, as that of a container without a published port.
+    /// Whether its address is valid only on its own host, as that of a container without a
+    /// published port.
     pub fn is_private(&self) -> bool {
         self.access != PortAccess::Public
     }
@@ -143,8 +145,8 @@ impl Port {
         self.access == PortAccess::Tunnel && self.service_port != 0 && is_loopback()
     }
 
-    /// Whether clients reach it by the name of its service and its own number, through a stand-in. It is a private port
-    /// without a ServicePort, which no older version routes.
+    /// Whether clients reach it by the name of its service and its own number, through a stand-in.
+    /// It is a private port without a ServicePort, which no older version routes.
     pub fn is_named(&self) -> bool {
         self.is_private() && self.service_port == 0
     }

@@ -1,10 +1,10 @@
-//! List of the latest changed records, newest first. Consecutive snapshots share its links, so a reader finds the
-//! changes between two snapshots without a comparison of all records.
+//! List of the latest changed records, newest first. Consecutive snapshots share its links, so a
+//! reader finds the changes between two snapshots without a comparison of all records.
 
 use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc};
 
-/// Length after which a new list begins. The next comparison then visits all records of the changed hosts, so a host
-/// with many records has a longer list.
+/// Length after which a new list begins. The next comparison then visits all records of the changed
+/// hosts, so a host with many records has a longer list.
 const LENGTH: RangeInclusive<usize> = 64..=1024;
 /// Records of a host per link of the list.
 const RECORDS_PER_LINK: usize = 8;
@@ -37,8 +37,8 @@ impl RecentChange {
         }));
     }
 
-    /// Host and ID of each record that changed after the list was `older`. `None` if `newer` does not continue that
-    /// list.
+    /// Host and ID of each record that changed after the list was `older`. `None` if `newer` does
+    /// not continue that list.
     pub(crate) fn between<'a>(
         older: Option<&Arc<Self>>,
         newer: Option<&'a Arc<Self>>,

@@ -76,7 +76,8 @@ pub enum ProxyMode {
 }
 
 impl ProxyMode {
-    /// Parses `http`, `tcp`, `ws` in any case and with blanks around it, or empty for `http`; `None` for any other value.
+    /// Parses `http`, `tcp`, `ws` in any case and with blanks around it, or empty for `http`;
+    /// `None` for any other value.
     pub fn parse(text: &str) -> Option<Self> {
         match text.trim().to_ascii_lowercase().as_str() {
             "" | "http" => Some(Self::Http),
@@ -96,8 +97,8 @@ impl ProxyMode {
     }
 }
 
-/// One running copy of a service. Go Sidecar calls this a service; the documentation calls it an instance where the
-/// difference matters.
+/// One running copy of a service. Go Sidecar calls this a service; the documentation calls it an
+/// instance where the difference matters.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Service {
     /// Unique on its host: first 12 hex digits of a container ID, or a hash for static services.
@@ -118,11 +119,11 @@ pub struct Service {
     pub proxy_mode: String,
     /// Health, as reported by its owner.
     pub status: Status,
-    /// Share of the traffic relative to other instances of the service, 1 to 255; see [`Service::weight`]. Go Sidecar
-    /// neither writes nor forwards it.
+    /// Share of the traffic relative to other instances of the service, 1 to 255; see
+    /// [`Service::weight`]. Go Sidecar neither writes nor forwards it.
     pub weight: Option<u8>,
-    /// Preference of the service's clients for near instances. Like the weight, Go Sidecar neither writes nor forwards
-    /// it.
+    /// Preference of the service's clients for near instances. Like the weight, Go Sidecar neither
+    /// writes nor forwards it.
     pub locality: Option<LocalityPolicy>,
     /// Tags with further properties, which all agent versions relay unchanged.
     pub traits: Tags,
@@ -131,8 +132,8 @@ pub struct Service {
 /// Weight of an instance without an explicit one.
 pub const DEFAULT_WEIGHT: u8 = 100;
 
-/// Maximum length of a text field in a record, in bytes. Go Sidecar has no limit; a longer text cannot be a name, an
-/// image reference or an address.
+/// Maximum length of a text field in a record, in bytes. Go Sidecar has no limit; a longer text
+/// cannot be a name, an image reference or an address.
 const TEXT_BYTES_MAX: usize = 1024;
 /// Maximum number of ports of one instance.
 const PORTS_MAX: usize = 1024;

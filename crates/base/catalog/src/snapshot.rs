@@ -1,8 +1,8 @@
 //! Immutable snapshot of the cluster state, which shares structure with the previous one.
 //!
-//! The state exists once. The writer changes its own handle of these persistent maps, readers hold older handles, and
-//! all of them share the parts that a change did not touch. Data that only the writer needs (the record under a
-//! derived tombstone) is here too, private to the crate.
+//! The state exists once. The writer changes its own handle of these persistent maps, readers hold
+//! older handles, and all of them share the parts that a change did not touch. Data that only the
+//! writer needs (the record under a derived tombstone) is here too, private to the crate.
 
 use std::{
     cmp::Ordering,
@@ -60,8 +60,8 @@ impl HostRecords {
         }
     }
 
-    /// Instances by ID. Those of a dead host, and those not refreshed in time, appear as tombstones. Those beyond
-    /// [`HOST_PORTS_MAX`](crate::HOST_PORTS_MAX) appear without ports.
+    /// Instances by ID. Those of a dead host, and those not refreshed in time, appear as
+    /// tombstones. Those beyond [`HOST_PORTS_MAX`](crate::HOST_PORTS_MAX) appear without ports.
     pub fn services(&self) -> impl ExactSizeIterator<Item = &Arc<Service>> {
         self.entries.values().map(RecordEntry::visible)
     }
@@ -71,8 +71,8 @@ impl HostRecords {
         self.entries.get(id).map(RecordEntry::visible)
     }
 
-    /// Instances by ID as their origin wrote them, without those that appear as tombstones only because the host is
-    /// dead or the record expired.
+    /// Instances by ID as their origin wrote them, without those that appear as tombstones only
+    /// because the host is dead or the record expired.
     pub fn origin_records(&self) -> impl Iterator<Item = &Arc<Service>> {
         let written = self
             .entries
@@ -97,7 +97,8 @@ pub struct Snapshot {
     pub changes: u64,
     /// Hosts by name. Each of them has at least one record.
     pub hosts: RedBlackTreeMapSync<Arc<str>, Arc<HostRecords>>,
-    /// Gossip members not known to be dead, this host included, each with the rule that keeps its records valid.
+    /// Gossip members not known to be dead, this host included, each with the rule that keeps its
+    /// records valid.
     pub members: RedBlackTreeMapSync<Arc<str>, ExpiryPolicy>,
     /// Former members, by name. None of them is in `members`.
     pub departed: RedBlackTreeMapSync<Arc<str>, Arc<DepartedHost>>,
@@ -129,8 +130,8 @@ pub struct InstanceDiff<'a> {
     pub after: Option<&'a Arc<Service>>,
 }
 
-/// Pairs the items of two sequences that have the same key. Both must be sorted by `order`, which compares only the
-/// key.
+/// Pairs the items of two sequences that have the same key. Both must be sorted by `order`, which
+/// compares only the key.
 pub fn merge_join_by<T>(
     left: impl Iterator<Item = T>,
     right: impl Iterator<Item = T>,
@@ -177,13 +178,14 @@ impl Snapshot {
         self.hosts.values().flat_map(|host| host.services())
     }
 
-    /// The instances of all silent hosts, as they were before. [`Snapshot::services`] has their tombstones.
+    /// The instances of all silent hosts, as they were before. [`Snapshot::services`] has their
+    /// tombstones.
     pub fn silent_instances(&self) -> impl Iterator<Item = &Arc<Service>> {
         self.silent.values().flat_map(|host| &host.instances)
     }
 
-    /// Like [`Snapshot::services`], and also the instances of dead hosts whose records have been deleted, or have never
-    /// reached this agent. These are tombstones.
+    /// Like [`Snapshot::services`], and also the instances of dead hosts whose records have been
+    /// deleted, or have never reached this agent. These are tombstones.
     pub fn services_including_departed(&self) -> impl Iterator<Item = &Arc<Service>> {
         let of_dead_hosts = self.departed.values().flat_map(|host| &host.instances);
         let order = |left: &&Arc<Service>, right: &&Arc<Service>| {
@@ -193,7 +195,8 @@ impl Snapshot {
         pairs.filter_map(|(recorded, of_dead_host)| recorded.or(of_dead_host))
     }
 
-    /// Whether an instance of [`Snapshot::services_including_departed`] is a tombstone only because its host is dead.
+    /// Whether an instance of [`Snapshot::services_including_departed`] is a tombstone only because
+    /// its host is dead.
     pub fn is_down(&self, instance: &Service) -> bool {
         if !instance.is_tombstone() {
             return false;
@@ -202,8 +205,8 @@ impl Snapshot {
         host.is_some_and(|host| host.had_instance(&instance.id))
     }
 
-    /// All records in these buckets as their origins wrote them, ordered by host and ID, without those that readers
-    /// see as derived tombstones.
+    /// All records in these buckets as their origins wrote them, ordered by host and ID, without
+    /// those that readers see as derived tombstones.
     pub fn records_in(&self, buckets: &Buckets) -> impl Iterator<Item = &Arc<Service>> {
         let records = self.hosts.values().flat_map(|host| host.origin_records());
         records.filter(|record| buckets.contains(&bucket_of(record)))
@@ -238,8 +241,8 @@ impl Snapshot {
         self.hosts.get(hostname)?.dropped_until
     }
 
-    /// Instances that differ from an older snapshot, in both versions, ordered by host and ID. After a few changes, the
-    /// cost depends on their number alone.
+    /// Instances that differ from an older snapshot, in both versions, ordered by host and ID.
+    /// After a few changes, the cost depends on their number alone.
     pub fn changes_since<'a>(&'a self, older: &'a Self) -> Vec<InstanceDiff<'a>> {
         match RecentChange::between(older.recent.as_ref(), self.recent.as_ref()) {
             Some(changed) => self.differences_of(older, &changed),
@@ -263,7 +266,8 @@ impl Snapshot {
         differences.filter(differs).collect()
     }
 
-    /// Visits every host, and every instance of the hosts that differ. Shared parts are recognised by their address.
+    /// Visits every host, and every instance of the hosts that differ. Shared parts are recognised
+    /// by their address.
     pub(crate) fn all_differences<'a>(&'a self, older: &'a Self) -> Vec<InstanceDiff<'a>> {
         let mut differences = Vec::new();
         let by_name = |a: &&Arc<HostRecords>, b: &&Arc<HostRecords>| a.name.cmp(&b.name);

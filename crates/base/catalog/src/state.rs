@@ -61,8 +61,8 @@ pub enum Author {
     Own,
     /// A peer. A timestamp far in the future is rejected, and a draining instance stays draining
     /// when it is reported merely alive: Go owners never gossip that they drain, so their next
-    /// refresh would undo it. Hosts under [`ExpiryPolicy::Membership`] announce both the start and the
-    /// end of draining.
+    /// refresh would undo it. Hosts under [`ExpiryPolicy::Membership`] announce both the start and
+    /// the end of draining.
     Peer,
     /// The instance's own host. Treated like a peer, except that it knows which of its instances
     /// exist.
@@ -97,10 +97,12 @@ pub enum RecordRejection {
     NoRoom,
 }
 
-/// All records this host knows. One task owns the state; all other tasks read [`CatalogState::snapshot`].
+/// All records this host knows. One task owns the state; all other tasks read
+/// [`CatalogState::snapshot`].
 ///
-/// A clone costs a few reference counts, regardless of the number of records, and shares everything with the original
-/// until one of them changes; then the two differ only in the path to that change.
+/// A clone costs a few reference counts, regardless of the number of records, and shares everything
+/// with the original until one of them changes; then the two differ only in the path to that
+/// change.
 #[derive(Debug, Clone)]
 pub struct CatalogState {
     view: Snapshot,
@@ -139,7 +141,8 @@ impl CatalogState {
     /// # Errors
     /// The reason why the timestamp is rejected.
     pub fn check_timestamp(&self, record: &Service, now: Now) -> Result<(), RecordRejection> {
-        // A host that is down is not in `members`, so the strict age limit applies to its late records.
+        // A host that is down is not in `members`, so the strict age limit applies to its late
+        // records.
         let needs_no_refresh =
             self.view.members.get(&*record.hostname) == Some(&ExpiryPolicy::Membership);
         if !needs_no_refresh && record.updated < now.wall.minus(STALE_AFTER) {
@@ -181,7 +184,8 @@ impl CatalogState {
                 Arc::make_mut(&mut record).status = Status::Draining;
             }
         } else if host.is_some_and(|host| host.dropped_until >= Some(record.updated)) {
-            // The instance is unknown, but a dropped tombstone may have ended it. Only its host knows whether it exists.
+            // The instance is unknown, but a dropped tombstone may have ended it. Only its host
+            // knows whether it exists.
             if record.is_tombstone() {
                 return Ok(MergeOutcome::Known);
             }
@@ -220,8 +224,9 @@ impl CatalogState {
         })))
     }
 
-    /// Adds a record as the readers of another agent see it. That agent has applied its view of dead hosts, so the record's
-    /// host counts as a member here. The clock is that of the record, so that no record is from the future.
+    /// Adds a record as the readers of another agent see it. That agent has applied its view of
+    /// dead hosts, so the record's host counts as a member here. The clock is that of the record,
+    /// so that no record is from the future.
     pub fn add_mirrored(&mut self, record: Arc<Service>, monotonic: Instant) {
         let now = Now {
             wall: record.updated,
@@ -238,9 +243,9 @@ impl CatalogState {
         self.mark_up(name, upkeep, None, now)
     }
 
-    /// Marks a member that is down as up, with an agent that has `started` at this time. Readers see older records of
-    /// healthy instances with an assigned port as unknown, until newer ones replace them. Peers get them unchanged. Does
-    /// nothing unless the member is down.
+    /// Marks a member that is down as up, with an agent that has `started` at this time. Readers
+    /// see older records of healthy instances with an assigned port as unknown, until newer ones
+    /// replace them. Peers get them unchanged. Does nothing unless the member is down.
     pub fn member_returned(&mut self, name: &str, started: Timestamp, now: Now) -> Vec<Change> {
         if self.presence(name) != Presence::Down {
             return Vec::new();
@@ -298,7 +303,8 @@ impl CatalogState {
         self.view.version += 1;
     }
 
-    /// Marks a member as down after it has died or left: its records read as tombstones until it returns.
+    /// Marks a member as down after it has died or left: its records read as tombstones until it
+    /// returns.
     pub fn member_down(&mut self, name: &str, now: Now) -> Vec<Change> {
         let before = self.presence(name);
         if before == Presence::Down {
@@ -316,14 +322,15 @@ impl CatalogState {
         self.reevaluate_host(&name, (before, Presence::Down), None, now)
     }
 
-    /// Handles deadlines that have passed: records not refreshed read as tombstones, old tombstones are forgotten.
+    /// Handles deadlines that have passed: records not refreshed read as tombstones, old tombstones
+    /// are forgotten.
     pub fn expire(&mut self, now: Now) -> Vec<Change> {
         self.advance_silences(now);
         let mut changes = Vec::new();
         while let Some((at, (host, id))) = self.deadlines.pop(now.monotonic) {
             let Some(id) = id else {
-                // Host that is down: none of its records is in the digest, has another deadline, or is visible other
-                // than as a tombstone.
+                // Host that is down: none of its records is in the digest, has another deadline, or
+                // is visible other than as a tombstone.
                 self.view.hosts.remove_mut(&host);
                 self.view.version += 1;
                 // Any number of records may have gone, so the list of recent changes is no longer
@@ -355,8 +362,8 @@ impl CatalogState {
         self.forget(now, |_, updated| updated > limit)
     }
 
-    /// Removes all records, tombstones included, of every host but this one, and forgets which hosts are down.
-    /// Members stay members. Visits all records.
+    /// Removes all records, tombstones included, of every host but this one, and forgets which
+    /// hosts are down. Members stay members. Visits all records.
     pub fn forget_others(&mut self, hostname: &str, now: Now) -> Vec<Change> {
         self.end_silences(|_| true);
         let changes = self.forget(now, |host, _| host != hostname);
@@ -475,8 +482,8 @@ impl CatalogState {
         })
     }
 
-    /// Changes the records of an existing host, given its previous and its current presence. Returns the changes
-    /// visible to readers.
+    /// Changes the records of an existing host, given its previous and its current presence.
+    /// Returns the changes visible to readers.
     fn update_host(
         &mut self,
         name: &Arc<str>,

@@ -35,7 +35,8 @@ const FALLBACK: &str = "unproven";
 pub struct Tags(pub(crate) Box<str>);
 
 impl Tags {
-    /// Whether the instance is part of a project: its service is named `PROJECT/SERVICE`, and stand-ins lead to it.
+    /// Whether the instance is part of a project: its service is named `PROJECT/SERVICE`, and
+    /// stand-ins lead to it.
     pub fn is_in_project(&self) -> bool {
         self.value(PROJECT).is_some()
     }
@@ -125,8 +126,8 @@ impl Tags {
         self.add(CLOSE, "");
     }
 
-    /// Addresses that the instance's DNS names no longer resolve to. With [`Self::closes_connections`],
-    /// connections to them are closed.
+    /// Addresses that the instance's DNS names no longer resolve to. With
+    /// [`Self::closes_connections`], connections to them are closed.
     pub fn former_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let addresses = self.value(FORMER).unwrap_or_default().split(',');
         addresses.filter_map(|address| address.parse().ok())
@@ -211,7 +212,8 @@ impl Tags {
         self.add(HELD, "");
     }
 
-    /// Whether other hosts must see a failed check during a drain, because it ends connections or sessions.
+    /// Whether other hosts must see a failed check during a drain, because it ends connections or
+    /// sessions.
     pub fn fails_despite_drain(&self) -> bool {
         self.closes_connections() || self.sticky() == Some(Sticky::OwnCookie)
     }

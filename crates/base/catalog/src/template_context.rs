@@ -1,5 +1,5 @@
-//! Instance as a template value, with the fields and methods of Go's type. Users' templates for check arguments and
-//! HAProxy configuration files are evaluated with it.
+//! Instance as a template value, with the fields and methods of Go's type. Users' templates for
+//! check arguments and HAProxy configuration files are evaluated with it.
 
 use crate::{Port, Protocol, Service, Status, Timestamp};
 use gotemplate::{Object, Record, Time, Value};

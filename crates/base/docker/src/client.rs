@@ -49,7 +49,8 @@ const PAST_EVENTS_TIMEOUT: Duration = Duration::from_secs(1);
 const RUN_EVENTS: [&str; 5] = ["start", "kill", "oom", "die", "died"];
 /// Maximum size of a listing. A container takes one to four kilobytes.
 const LISTING_BYTES_MAX: usize = 64 << 20;
-/// Maximum sizes of an event, and of the description of one container. Both hold the container's labels.
+/// Maximum sizes of an event, and of the description of one container. Both hold the container's
+/// labels.
 const EVENT_BYTES_MAX: usize = 4 << 20;
 const INSPECTED_BYTES_MAX: usize = 8 << 20;
 /// Maximum size of the `/info` response, which is usually a few kilobytes.
@@ -119,7 +120,8 @@ impl DockerClient {
         }
     }
 
-    /// Selects the API version for the paths of later requests, and determines whether the engine is on this host.
+    /// Selects the API version for the paths of later requests, and determines whether the engine
+    /// is on this host.
     pub async fn negotiate(&mut self) -> Result<(), EngineError> {
         let version = match self.get("/_ping").await {
             Ok(response) => {
@@ -148,7 +150,8 @@ impl DockerClient {
         self.software.as_deref().unwrap_or("the engine")
     }
 
-    /// Whether an event reports the signal with which the engine stops a container. Podman has none.
+    /// Whether an event reports the signal with which the engine stops a container. Podman has
+    /// none.
     pub fn reports_signals(&self) -> bool {
         !self.software().starts_with("Libpod")
     }
@@ -159,7 +162,8 @@ impl DockerClient {
         self.renews_ports
     }
 
-    /// Whether the engine runs without root, and so has its bridges in a network namespace of its own.
+    /// Whether the engine runs without root, and so has its bridges in a network namespace of its
+    /// own.
     pub async fn is_rootless(&mut self) -> Result<bool, EngineError> {
         if self.is_rootless.is_none() {
             self.read_settings().await?;
@@ -245,8 +249,8 @@ impl DockerClient {
         self.filtered_events(&filter.to_string(), None).await
     }
 
-    /// The events that a [`RunTracker`](types::RunTracker) needs, and removals, of containers with this label. `since` is as
-    /// for [`DockerClient::events`].
+    /// The events that a [`RunTracker`](types::RunTracker) needs, and removals, of containers with
+    /// this label. `since` is as for [`DockerClient::events`].
     pub async fn run_events_of_labelled(
         &self,
         label: &str,
@@ -351,7 +355,8 @@ impl DockerClient {
         Ok((container, self.json(&path, INSPECTED_BYTES_MAX).await?))
     }
 
-    /// The last lines of a container's log: first those of standard output, then those of standard error.
+    /// The last lines of a container's log: first those of standard output, then those of standard
+    /// error.
     pub async fn log(&self, id: &str, lines: usize) -> Result<String, EngineError> {
         let path = container_path(id, &format!("/logs?stdout=1&stderr=1&tail={lines}"));
         Ok(types::log_text(&self.fetch(&path, LOG_BYTES_MAX).await?))

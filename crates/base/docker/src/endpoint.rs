@@ -1,7 +1,7 @@
 //! Address of a Docker engine: the text of `DOCKER_URL`, parsed once.
 //!
-//! `transport` makes the connections. The supported forms are those of the Docker command line that need
-//! no other program.
+//! `transport` makes the connections. The supported forms are those of the Docker command line that
+//! need no other program.
 
 use std::{fmt, path::PathBuf, str::FromStr};
 
@@ -35,8 +35,8 @@ pub enum Encryption {
     None,
     /// By TLS. The engine's certificate is always verified.
     Tls {
-        /// Directory with `ca.pem`, and with `cert.pem` and `key.pem` for an engine that authenticates
-        /// its clients; `None` means the system's root certificates.
+        /// Directory with `ca.pem`, and with `cert.pem` and `key.pem` for an engine that
+        /// authenticates its clients; `None` means the system's root certificates.
         certificates: Option<PathBuf>,
     },
 }

@@ -77,7 +77,8 @@ impl EngineEndpoint {
 enum SocketPathState {
     /// A socket without a listener.
     Closed,
-    /// Another file, such as a mount of `/dev/null`, or the directory that Docker creates for a missing source of a mount.
+    /// Another file, such as a mount of `/dev/null`, or the directory that Docker creates for a
+    /// missing source of a mount.
     OtherFile,
     Missing,
     MissingDirectory,

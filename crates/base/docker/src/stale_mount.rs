@@ -7,7 +7,8 @@ use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
 /// Mounts of this process, proc_pid_mountinfo(5).
 const MOUNTS: &str = "/proc/self/mountinfo";
-/// Files that Docker and Podman mount into each container, from a directory named after the container's ID.
+/// Files that Docker and Podman mount into each container, from a directory named after the
+/// container's ID.
 const ENGINE_MOUNTED_FILES: [&str; 3] = ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf"];
 /// Length of a container's ID, and of its displayed prefix, in hex digits.
 const ID_DIGITS: usize = 64;

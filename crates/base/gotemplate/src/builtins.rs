@@ -1,6 +1,7 @@
 //! Built-in functions of every template: Go's `text/template/funcs.go`.
 //!
-//! `and` and `or` are named here but evaluated with the expressions, because they leave arguments unevaluated.
+//! `and` and `or` are named here but evaluated with the expressions, because they leave arguments
+//! unevaluated.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -25,7 +26,8 @@ impl From<String> for BuiltinError {
     }
 }
 
-/// Returns the minimum number of arguments of a function, and whether more are accepted; `None` if it is not built in.
+/// Returns the minimum number of arguments of a function, and whether more are accepted; `None` if
+/// it is not built in.
 pub(crate) fn arity(name: &str) -> Option<(usize, bool)> {
     Some(match name {
         "html" | "js" | "print" | "println" | "urlquery" => (0, true),
@@ -130,7 +132,8 @@ fn index(value: &Value, indexes: &[Value]) -> Result<Value, String> {
     Ok(value)
 }
 
-/// Converts `index` to a position in a sequence of `length`. The end is accepted if `end_allowed` is set.
+/// Converts `index` to a position in a sequence of `length`. The end is accepted if `end_allowed`
+/// is set.
 fn position(index: &Value, length: usize, end_allowed: bool) -> Result<usize, String> {
     let number = match index {
         Value::Nil => return Err("cannot index slice/array with nil".to_owned()),

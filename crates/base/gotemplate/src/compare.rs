@@ -1,7 +1,7 @@
 //! Comparison functions `eq ne lt le gt ge`: comparable types and their order.
 //!
-//! The reference is Go's `text/template/funcs.go`: all integer types compare with each other, other types only
-//! with themselves.
+//! The reference is Go's `text/template/funcs.go`: all integer types compare with each other, other
+//! types only with themselves.
 
 use std::cmp::Ordering;
 use std::sync::Arc;

@@ -30,7 +30,8 @@ pub enum ParseError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ExecError {
-    /// An expression has no value: an unknown field, an argument of the wrong type, a failed function.
+    /// An expression has no value: an unknown field, an argument of the wrong type, a failed
+    /// function.
     #[error("template: {location}: {message}")]
     Evaluation {
         /// Position of the expression.
@@ -51,7 +52,8 @@ pub enum ExecError {
 /// Limit on the execution of a template.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Limit {
-    /// [`OUTPUT_BYTES_MAX`](crate::OUTPUT_BYTES_MAX), for the whole output or for one intermediate string.
+    /// [`OUTPUT_BYTES_MAX`](crate::OUTPUT_BYTES_MAX), for the whole output or for one intermediate
+    /// string.
     #[error("output exceeds {} bytes", crate::OUTPUT_BYTES_MAX)]
     Output,
     /// [`STEPS_MAX`](crate::STEPS_MAX).

@@ -90,14 +90,14 @@ pub(crate) fn quote(text: &str, quote: char, ascii: bool) -> String {
     quoted
 }
 
-/// Whether Go prints the character unescaped: letters, marks, numbers, punctuation, symbols and the ASCII
-/// space.
+/// Whether Go prints the character unescaped: letters, marks, numbers, punctuation, symbols and the
+/// ASCII space.
 pub(crate) fn is_printable(c: char) -> bool {
     if c.is_ascii() {
         return matches!(c, ' '..='~');
     }
-    // `escape_debug` escapes a combining mark only as the first character, and other characters only if not
-    // printable.
+    // `escape_debug` escapes a combining mark only as the first character, and other characters
+    // only if not printable.
     let mut probe = String::from("a");
     probe.push(c);
     probe.escape_debug().count() == 2

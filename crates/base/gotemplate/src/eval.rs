@@ -1,5 +1,5 @@
-//! Evaluation of expressions: pipelines, fields, methods, functions and their arguments. The second half of
-//! the executor.
+//! Evaluation of expressions: pipelines, fields, methods, functions and their arguments. The second
+//! half of the executor.
 
 use crate::OUTPUT_BYTES_MAX;
 use crate::ast::{Command, Expression, Operand, Pipeline, Span};
@@ -10,7 +10,8 @@ use crate::function::Parameter;
 use crate::literal::Number;
 use crate::value::Value;
 
-/// Arguments of a function, method or field: operands, and the value of the pipeline's previous command.
+/// Arguments of a function, method or field: operands, and the value of the pipeline's previous
+/// command.
 #[derive(Clone, Copy)]
 struct CallArguments<'t, 'v> {
     operands: &'t [Operand],
@@ -311,8 +312,8 @@ impl<'t> Executor<'t, '_> {
         })
     }
 
-    /// Checks that `value` has the parameter's type. Its text counts as steps, since the function will read
-    /// it.
+    /// Checks that `value` has the parameter's type. Its text counts as steps, since the function
+    /// will read it.
     fn check_type(&mut self, value: Value, parameter: Parameter, span: Span) -> ExecResult<Value> {
         self.step(span, text_bytes(&value))?;
         if parameter.accepts(&value) {

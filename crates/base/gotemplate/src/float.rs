@@ -3,8 +3,8 @@
 /// Maximum number of non-zero digits after the decimal point of an `f64`; further digits are zeros.
 const EXACT_DIGITS_MAX: usize = 1_100;
 
-/// Formats `number` with the verb `e`, `f` or `g`. Without a precision, uses the fewest digits that identify
-/// the number.
+/// Formats `number` with the verb `e`, `f` or `g`. Without a precision, uses the fewest digits that
+/// identify the number.
 pub(crate) fn format(number: f64, verb: char, precision: Option<usize>) -> String {
     if number.is_nan() {
         return "NaN".to_owned();

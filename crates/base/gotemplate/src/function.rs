@@ -5,8 +5,8 @@ use std::fmt;
 
 use crate::value::Value;
 
-/// Type of a parameter. As in Go, arguments are checked against it before the call, and literals are converted
-/// to it.
+/// Type of a parameter. As in Go, arguments are checked against it before the call, and literals
+/// are converted to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Parameter {
@@ -60,8 +60,8 @@ impl<'a> Functions<'a> {
         Self::default()
     }
 
-    /// Adds a function. It is called with exactly as many arguments as there are `parameters`, each of its
-    /// type. Its errors are reported with their position in the template.
+    /// Adds a function. It is called with exactly as many arguments as there are `parameters`, each
+    /// of its type. Its errors are reported with their position in the template.
     #[must_use]
     pub fn with(
         mut self,

@@ -1,8 +1,9 @@
 //! Lexer: literal text outside `{{ }}`, and keywords, literals and punctuation inside.
 //!
-//! Trim markers and comments are resolved here, so the parser never sees them. The reference is Go's
-//! `text/template/parse/lex.go`. The whole source is read at once. The first lexical error ends the token list,
-//! and the parser reports it on reaching it, so an earlier syntax error has priority, as in Go.
+//! Trim markers and comments are resolved here, so the parser never sees them. The reference is
+//! Go's `text/template/parse/lex.go`. The whole source is read at once. The first lexical error
+//! ends the token list, and the parser reports it on reaching it, so an earlier syntax error has
+//! priority, as in Go.
 
 use std::ops::Range;
 
@@ -414,7 +415,8 @@ fn has_left_trim(rest: &[u8]) -> bool {
     matches!(rest, [b'-', space, ..] if is_space(*space))
 }
 
-/// Returns `None` unless `rest` starts with a closing delimiter, otherwise whether it has a trim marker.
+/// Returns `None` unless `rest` starts with a closing delimiter, otherwise whether it has a trim
+/// marker.
 fn right_delim(rest: &[u8]) -> Option<bool> {
     if let [space, b'-', after @ ..] = rest
         && is_space(*space)

@@ -1,10 +1,10 @@
-//! Go's `text/template` for the existing templates of sidecar's users: check arguments in container labels and
-//! HAProxy configuration files.
+//! Go's `text/template` for the existing templates of sidecar's users: check arguments in container
+//! labels and HAProxy configuration files.
 //!
-//! Source text and values in, text out; no I/O, no clock, no threads. The whole language is supported (see
-//! [`Template::parse`]) except imaginary numbers, hexadecimal floating-point literals and calls of function
-//! values, which do not exist here. The reference is Go's packages `text/template`, `text/template/parse`,
-//! `fmt` and `time`; `tests/vectors` contains their output.
+//! Source text and values in, text out; no I/O, no clock, no threads. The whole language is
+//! supported (see [`Template::parse`]) except imaginary numbers, hexadecimal floating-point
+//! literals and calls of function values, which do not exist here. The reference is Go's packages
+//! `text/template`, `text/template/parse`, `fmt` and `time`; `tests/vectors` contains their output.
 //!
 //! ```
 //! use gotemplate::{Functions, Parameter, Record, Template, Value};
@@ -58,15 +58,16 @@ pub const SOURCE_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum size of the output and of every intermediate string, in bytes.
 pub const OUTPUT_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Maximum number of steps of one execution: nodes walked and expressions evaluated, and one for every 16 bytes
-/// of text produced. A server line of an HAProxy file takes some twenty.
+/// Maximum number of steps of one execution: nodes walked and expressions evaluated, and one for
+/// every 16 bytes of text produced. A server line of an HAProxy file takes some twenty.
 pub const STEPS_MAX: u64 = 10_000_000;
 
-/// Maximum nesting of parentheses and control structures in a source, and of these and of `template` calls in
-/// an execution. Each level uses stack.
+/// Maximum nesting of parentheses and control structures in a source, and of these and of
+/// `template` calls in an execution. Each level uses stack.
 pub const DEPTH_MAX: u32 = 100;
 
-/// A parsed template, with the templates it defines. It can be executed repeatedly and concurrently.
+/// A parsed template, with the templates it defines. It can be executed repeatedly and
+/// concurrently.
 #[derive(Debug)]
 pub struct Template {
     name: String,
@@ -76,9 +77,9 @@ pub struct Template {
 }
 
 impl Template {
-    /// Parses `source`. `functions` are the names of the custom functions it may call besides the built-in
-    /// ones; a call of any other function is an error here, as in Go. `name` appears in errors, and
-    /// `{{template}}` can refer to it.
+    /// Parses `source`. `functions` are the names of the custom functions it may call besides the
+    /// built-in ones; a call of any other function is an error here, as in Go. `name` appears in
+    /// errors, and `{{template}}` can refer to it.
     ///
     /// # Errors
     /// The source is too large, too deeply nested, or not a valid template.

@@ -1,11 +1,11 @@
-//! Literals: numbers, characters and quoted strings, with the syntax of Go (`strconv.ParseInt` with base 0,
-//! `strconv.UnquoteChar`, `strconv.Unquote`).
+//! Literals: numbers, characters and quoted strings, with the syntax of Go (`strconv.ParseInt` with
+//! base 0, `strconv.UnquoteChar`, `strconv.Unquote`).
 //!
-//! Imaginary numbers and hexadecimal floating-point numbers, which Go supports, are rejected with a specific
-//! error.
+//! Imaginary numbers and hexadecimal floating-point numbers, which Go supports, are rejected with a
+//! specific error.
 
-/// A numeric constant. It has no type until it is passed to a parameter, so it keeps every representation of
-/// its value.
+/// A numeric constant. It has no type until it is passed to a parameter, so it keeps every
+/// representation of its value.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Number {
     /// The value as an integer, if it is integral and fits.

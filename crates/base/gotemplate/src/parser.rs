@@ -1,7 +1,7 @@
 //! Parser: actions, control structures and template definitions.
 //!
-//! The reference is Go's `text/template/parse/parse.go`. Unlike in Go, `else if` adds a branch to the same node
-//! instead of a nested node, so a long chain is not deeply nested.
+//! The reference is Go's `text/template/parse/parse.go`. Unlike in Go, `else if` adds a branch to
+//! the same node instead of a nested node, so a long chain is not deeply nested.
 
 use std::collections::HashMap;
 
@@ -10,8 +10,8 @@ use crate::error::ParseError;
 use crate::lexer::{Token, TokenKind, Tokens, tokenize};
 use crate::{DEPTH_MAX, SOURCE_BYTES_MAX, literal};
 
-/// Maximum number of variables in scope. Each use of a variable searches them, so the limit bounds the parsing
-/// time.
+/// Maximum number of variables in scope. Each use of a variable searches them, so the limit bounds
+/// the parsing time.
 pub(crate) const VARIABLES_MAX: usize = 1_000;
 
 pub(crate) type ParseResult<T> = Result<T, ParseError>;
@@ -62,7 +62,8 @@ pub(crate) struct Parser<'s> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Terminator {
     End,
-    /// `{{else}}`, or the `{{else` of `{{else if` and `{{else with`, with the keyword as the next token.
+    /// `{{else}}`, or the `{{else` of `{{else if` and `{{else with`, with the keyword as the next
+    /// token.
     Else,
 }
 
@@ -125,7 +126,8 @@ impl<'s> Parser<'s> {
         &self.source[token.range()]
     }
 
-    /// Returns the span from `start` to the end of the last token taken, without trailing white space.
+    /// Returns the span from `start` to the end of the last token taken, without trailing white
+    /// space.
     pub(crate) fn span_from(&self, start: u32) -> Span {
         let taken = &self.tokens.list[..self.position.min(self.tokens.list.len())];
         let last = taken
@@ -216,7 +218,8 @@ impl<'s> Parser<'s> {
         Ok(true)
     }
 
-    /// Parses the body of a `define` or `block`. It has access to no variable but `$` and to no enclosing loop.
+    /// Parses the body of a `define` or `block`. It has access to no variable but `$` and to no
+    /// enclosing loop.
     fn separate_body(&mut self, context: &str) -> ParseResult<List> {
         let variables = std::mem::replace(&mut self.variables, vec!["$".to_owned()]);
         let range_depth = std::mem::take(&mut self.range_depth);

@@ -1,7 +1,7 @@
 //! `print`, `println` and `printf`: Go's `fmt` for the values of a template.
 //!
-//! The reference is Go's `fmt/print.go`, including its output for a wrong verb or a missing argument. `%#v`
-//! prints as `%v`, and `%x` does not accept floating-point numbers.
+//! The reference is Go's `fmt/print.go`, including its output for a wrong verb or a missing
+//! argument. `%#v` prints as `%v`, and `%x` does not accept floating-point numbers.
 
 use std::fmt;
 
@@ -12,8 +12,8 @@ use crate::value::Value;
 /// Go's limit on widths and precisions.
 const NUMBER_MAX: usize = 1_000_000;
 
-/// Formats the value as Go's `fmt.Print` does; nil is `<nil>`. There is no size limit: this is for errors and
-/// for objects that print their fields.
+/// Formats the value as Go's `fmt.Print` does; nil is `<nil>`. There is no size limit: this is for
+/// errors and for objects that print their fields.
 impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut output = Output::new(isize::MAX as usize);

@@ -1,8 +1,8 @@
 //! Go's `time.Time` and `time.Duration` as types. Their methods are in `time_methods`.
 //!
-//! There is no clock and no time zone database here: a time keeps the UTC offset it was created with, and
-//! `.Local` is `.UTC`, as in a container without a configured zone. Methods with more than one result cannot be
-//! called from a template.
+//! There is no clock and no time zone database here: a time keeps the UTC offset it was created
+//! with, and `.Local` is `.UTC`, as in a container without a configured zone. Methods with more
+//! than one result cannot be called from a template.
 
 use std::fmt;
 
@@ -89,8 +89,8 @@ impl Duration {
         Self(nanoseconds.clamp(i64::MIN.into(), i64::MAX.into()) as i64)
     }
 
-    /// Converts whole units and the remainder separately, as Go does, so that a large count of nanoseconds
-    /// loses no precision.
+    /// Converts whole units and the remainder separately, as Go does, so that a large count of
+    /// nanoseconds loses no precision.
     pub(crate) fn in_units(self, unit: i64) -> f64 {
         (self.0 / unit) as f64 + (self.0 % unit) as f64 / unit as f64
     }

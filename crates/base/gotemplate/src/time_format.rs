@@ -1,5 +1,5 @@
-//! `Time.Format` with Go's layouts, written as the reference time `Mon Jan 2 15:04:05 MST 2006` would
-//! appear.
+//! `Time.Format` with Go's layouts, written as the reference time `Mon Jan 2 15:04:05 MST 2006`
+//! would appear.
 //!
 //! The reference is Go's `time/format.go`, `nextStdChunk` and `appendFormat`.
 

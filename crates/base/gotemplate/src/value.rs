@@ -1,8 +1,8 @@
 //! Values of a template: Go's types, as far as a template can distinguish them.
 //!
-//! Strings are valid UTF-8: U+FFFD replaces bytes that would be invalid in Go (`slice` through a character,
-//! `"\xff"`). An empty list or map is also Go's nil one. A list of objects prints the objects, where Go prints
-//! addresses.
+//! Strings are valid UTF-8: U+FFFD replaces bytes that would be invalid in Go (`slice` through a
+//! character, `"\xff"`). An empty list or map is also Go's nil one. A list of objects prints the
+//! objects, where Go prints addresses.
 
 use std::any::Any;
 use std::borrow::Cow;
@@ -48,8 +48,8 @@ pub enum Value {
 pub struct Map {
     /// The entries.
     pub entries: BTreeMap<String, Value>,
-    /// Result of `index` for a missing key: the zero value of Go's element type (an empty list for a map of
-    /// lists). `.key` has no value all the same, as in Go. Default [`Value::Nil`].
+    /// Result of `index` for a missing key: the zero value of Go's element type (an empty list for
+    /// a map of lists). `.key` has no value all the same, as in Go. Default [`Value::Nil`].
     pub missing: Value,
 }
 
@@ -68,7 +68,8 @@ pub struct NamedInt {
 ///
 /// [`Record`] is an object with fields alone.
 pub trait Object: Any + fmt::Debug + Send + Sync {
-    /// Returns Go's name of the type. Errors quote it, and [`Parameter::Object`](crate::Parameter) compares it.
+    /// Returns Go's name of the type. Errors quote it, and [`Parameter::Object`](crate::Parameter)
+    /// compares it.
     fn type_name(&self) -> &str;
 
     /// Returns the value of a field, or `None` if it does not exist.
@@ -77,8 +78,8 @@ pub trait Object: Any + fmt::Debug + Send + Sync {
     /// Calls a method; `None` if it does not exist. Methods have priority over fields.
     ///
     /// # Errors
-    /// The method failed or rejected its arguments. The engine adds the position in the template to the
-    /// message.
+    /// The method failed or rejected its arguments. The engine adds the position in the template to
+    /// the message.
     fn call(&self, method: &str, arguments: &[Value]) -> Option<Result<Value, String>>;
 
     /// Returns the object as Go prints it: the fields in braces, `{a b 1}`.

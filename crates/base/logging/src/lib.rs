@@ -1,5 +1,5 @@
-//! Log output on standard error, in the two formats of the original: logfmt text, or JSON objects with `level`, `msg`
-//! and `time`.
+//! Log output on standard error, in the two formats of the original: logfmt text, or JSON objects
+//! with `level`, `msg` and `time`.
 
 mod panics;
 mod queue;
@@ -30,7 +30,8 @@ pub fn start(level: Level, format: LogFormat) {
     start_with(level, format, || Stderr);
 }
 
-/// Installs another log output, which receives one line per write, and sends panics to it. Only the first call has an effect.
+/// Installs another log output, which receives one line per write, and sends panics to it. Only the
+/// first call has an effect.
 pub fn start_with(
     level: Level,
     format: LogFormat,
@@ -57,8 +58,8 @@ pub fn write_line(line: &str) {
     let _ = std::io::Write::write_all(&mut Stderr, line.as_bytes());
 }
 
-/// Passes the events of this workspace up to `level`. Libraries log warnings and errors only; their debug output is of
-/// no use to operators.
+/// Passes the events of this workspace up to `level`. Libraries log warnings and errors only; their
+/// debug output is of no use to operators.
 fn filter(level: Level) -> FilterFn<impl Fn(&Metadata<'_>) -> bool> {
     let is_logged = move |event: &Metadata<'_>| {
         *event.level() <= level
@@ -67,7 +68,8 @@ fn filter(level: Level) -> FilterFn<impl Fn(&Metadata<'_>) -> bool> {
     FilterFn::new(is_logged).with_max_level_hint(level)
 }
 
-/// Whether a source file belongs to a crate of this workspace: it is below the same directory as this crate.
+/// Whether a source file belongs to a crate of this workspace: it is below the same directory as
+/// this crate.
 fn is_workspace_file(file: &str) -> bool {
     let crates = file!().strip_suffix("base/logging/src/lib.rs");
     crates.is_some_and(|crates| file.starts_with(crates))

@@ -59,8 +59,8 @@ pub struct SeedRoute {
 }
 
 /// Chooses among the addresses of this host. Addresses in `exclude` are never chosen: those of
-/// `SIDECAR_EXCLUDE_IPS`, and the address of services, which is the same on every host. `current` stays as
-/// long as it is as good as any other.
+/// `SIDECAR_EXCLUDE_IPS`, and the address of services, which is the same on every host. `current`
+/// stays as long as it is as good as any other.
 pub fn choose(
     interfaces: &[Interface],
     seeds: &[SeedRoute],

@@ -41,8 +41,8 @@ impl AgentPort {
         }
     }
 
-    /// Explains the system's `error` at opening `address`. Blocks while it searches the processes of this host for the
-    /// one that uses the port.
+    /// Explains the system's `error` at opening `address`. Blocks while it searches the processes
+    /// of this host for the one that uses the port.
     pub fn problem(self, address: SocketAddr, error: &io::Error) -> Problem {
         let [part, name, of_number, of_address] = self.names();
         let what = format!("{name} port {address} cannot be opened");
@@ -58,7 +58,8 @@ impl AgentPort {
         }
     }
 
-    /// Returns the program that keeps the agent from opening `address`. Blocks while it searches the processes of this host.
+    /// Returns the program that keeps the agent from opening `address`. Blocks while it searches
+    /// the processes of this host.
     pub fn owner(self, address: SocketAddr) -> Option<Owner> {
         let mut protocols = self.protocols().iter();
         protocols.find_map(|protocol| port_owner::of(*protocol, address))

@@ -1,8 +1,9 @@
-//! API address of an agent, published in its network namespace so that commands find the agent without its
-//! environment.
+//! API address of an agent, published in its network namespace so that commands find the agent
+//! without its environment.
 //!
-//! The address is part of the name of an abstract Unix socket. The kernel lists such names for every user of the
-//! namespace and removes them with the process, so no stale address stays. Only Linux has abstract sockets.
+//! The address is part of the name of an abstract Unix socket. The kernel lists such names for
+//! every user of the namespace and removes them with the process, so no stale address stays. Only
+//! Linux has abstract sockets.
 
 use std::{net::SocketAddr, os::unix::net::UnixDatagram};
 
@@ -13,8 +14,8 @@ const TABLE_BYTES_MAX: u64 = 16 << 20;
 /// Maximum number of returned addresses.
 const AGENTS_MAX: usize = 16;
 
-/// Publishes the address that the API is bound to, until the returned socket is dropped; `None` if the system refuses
-/// abstract sockets.
+/// Publishes the address that the API is bound to, until the returned socket is dropped; `None` if
+/// the system refuses abstract sockets.
 #[cfg(target_os = "linux")]
 pub fn publish(bound: SocketAddr) -> Option<UnixDatagram> {
     use std::os::{linux::net::SocketAddrExt as _, unix::net};
@@ -28,7 +29,8 @@ pub fn publish(_bound: SocketAddr) -> Option<UnixDatagram> {
     None
 }
 
-/// Returns the bound API addresses of all agents in this network namespace, sorted; none without Linux's table.
+/// Returns the bound API addresses of all agents in this network namespace, sorted; none without
+/// Linux's table.
 pub fn published() -> Vec<SocketAddr> {
     use std::io::Read as _;
     let mut table = Vec::new();
@@ -39,8 +41,8 @@ pub fn published() -> Vec<SocketAddr> {
     addresses(&String::from_utf8_lossy(&table))
 }
 
-/// Parses the addresses in the kernel's table. Any user can choose such a name, so addresses of other hosts are
-/// skipped.
+/// Parses the addresses in the kernel's table. Any user can choose such a name, so addresses of
+/// other hosts are skipped.
 fn addresses(table: &str) -> Vec<SocketAddr> {
     let names = table
         .lines()

@@ -1,12 +1,12 @@
 //! The address at which clients of this host reach services.
 //!
-//! Services are reached at `192.168.168.168:<ServicePort>` on every host: an address that is not routed,
-//! which containers on a bridge reach through their host. Some interface must have it; this module adds it
-//! to the loopback interface if none has. On Linux it does so by netlink; elsewhere it only returns the
-//! command.
+//! Services are reached at `192.168.168.168:<ServicePort>` on every host: an address that is not
+//! routed, which containers on a bridge reach through their host. Some interface must have it; this
+//! module adds it to the loopback interface if none has. On Linux it does so by netlink; elsewhere
+//! it only returns the command.
 //!
-//! The address is never removed: an agent that stops cannot know which other programs use it (another
-//! agent, HAProxy or Envoy on this host, established connections).
+//! The address is never removed: an agent that stops cannot know which other programs use it
+//! (another agent, HAProxy or Envoy on this host, established connections).
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket},
@@ -38,11 +38,12 @@ pub fn prepare_for_plane(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem
     (wanted, None)
 }
 
-/// Adds `bind` to the loopback interface again whenever it disappears, as in a network restart, or reports that it is missing.
-/// Also reports `startup_problem`, from [`prepare_for_plane`]. Never returns.
+/// Adds `bind` to the loopback interface again whenever it disappears, as in a network restart, or
+/// reports that it is missing. Also reports `startup_problem`, from [`prepare_for_plane`]. Never
+/// returns.
 ///
-/// Any address on loopback is restored, because an earlier agent may have added it. One that was ever seen on another
-/// interface is not: it may have moved to another host.
+/// Any address on loopback is restored, because an earlier agent may have added it. One that was
+/// ever seen on another interface is not: it may have moved to another host.
 pub async fn maintain(bind: IpAddr, startup_problem: Option<Problem>) {
     let mut may_restore = is_on_loopback(bind);
     let mut reporter = Reporter::default();
@@ -108,7 +109,8 @@ pub fn reachable_ip(ip: IpAddr, advertised: IpAddr) -> IpAddr {
     advertised
 }
 
-/// Makes sure that `wanted` can be bound; `0.0.0.0`, `::` and loopback addresses always can. Returns whether it was added.
+/// Makes sure that `wanted` can be bound; `0.0.0.0`, `::` and loopback addresses always can.
+/// Returns whether it was added.
 ///
 /// # Errors
 /// The host lacks the address, and this process cannot add it.

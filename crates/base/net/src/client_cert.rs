@@ -1,7 +1,8 @@
 //! The certificate with which this process authenticates to a server.
 //!
-//! The server decides whether it is valid. rustls would reject one of X.509 version 1, as `openssl x509 -req` makes it, which
-//! the Docker daemon, the Kubernetes API server and their clients accept.
+//! The server decides whether it is valid. rustls would reject one of X.509 version 1, as
+//! `openssl x509 -req` makes it, which the Docker daemon, the Kubernetes API server and their
+//! clients accept.
 
 use std::sync::Arc;
 

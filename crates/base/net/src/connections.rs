@@ -1,8 +1,9 @@
-//! Open TCP connections to the instances of this host, from the kernel's tables of sockets. These cover the clients of all
-//! hosts, versions and data planes. Linux only; elsewhere nothing is known.
+//! Open TCP connections to the instances of this host, from the kernel's tables of sockets. These
+//! cover the clients of all hosts, versions and data planes. Linux only; elsewhere nothing is
+//! known.
 //!
-//! The host has no socket for a connection to a port that an engine publishes by NAT. It is only in the table of the
-//! container, which needs a visible process of that container.
+//! The host has no socket for a connection to a port that an engine publishes by NAT. It is only in
+//! the table of the container, which needs a visible process of that container.
 
 #[cfg(target_os = "linux")]
 mod tables;
@@ -52,7 +53,8 @@ impl ConnectionObserver {
         return Self(ports.len());
     }
 
-    /// Returns the connections of each port, in their order; `None` where they are not visible. Blocks.
+    /// Returns the connections of each port, in their order; `None` where they are not visible.
+    /// Blocks.
     pub fn connections(&self) -> Vec<Option<Vec<Connection>>> {
         #[cfg(target_os = "linux")]
         return tables::connections(&self.0);

@@ -265,8 +265,8 @@ async fn connect_any<T, F: Future<Output = io::Result<T>>>(
 }
 
 impl Dialer {
-    /// Resolves hosts through `resolver`. Trusted certificates are read from the system at the first
-    /// encrypted connection.
+    /// Resolves hosts through `resolver`. Trusted certificates are read from the system at the
+    /// first encrypted connection.
     pub fn new(resolver: Resolver) -> Self {
         Self {
             resolver,

@@ -51,8 +51,8 @@ pub struct BoundSockets {
     pub udp: Vec<SocketAddr>,
 }
 
-/// Returns a process of the container with this full or short ID, in the mount `root` of `/proc`. Tries the `likely` one
-/// first, and then searches all.
+/// Returns a process of the container with this full or short ID, in the mount `root` of `/proc`.
+/// Tries the `likely` one first, and then searches all.
 pub fn find_process(root: &str, id: &str, likely: Option<u32>) -> Option<u32> {
     let is_inside = |process: &u32| is_in_container(root, *process, id);
     likely.filter(is_inside).or_else(|| {

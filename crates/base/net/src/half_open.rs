@@ -51,7 +51,8 @@ pub(crate) async fn connect(
     socket.connect(address).await
 }
 
-/// Returns those of `addresses` at which a socket listens. All are tested at once, for at most `limit`.
+/// Returns those of `addresses` at which a socket listens. All are tested at once, for at most
+/// `limit`.
 pub async fn probe_all(addresses: &[SocketAddr], limit: Duration) -> Vec<SocketAddr> {
     let mut tests = JoinSet::new();
     for address in addresses.iter().copied() {

@@ -1,10 +1,10 @@
-//! A small HTTP/1.1 client for health checks and webhooks: one connection per request, a deadline over
-//! all of it.
+//! A small HTTP/1.1 client for health checks and webhooks: one connection per request, a deadline
+//! over all of it.
 //!
-//! No pool, no proxies, no HTTP/2: a check must open the connection that clients of the service would have
-//! to open, and must wait for nothing but the instance. Redirects are followed as Go's client does, because
-//! checks written for Go Sidecar rely on it. [`Dialer`] opens the connections. Dropping a request closes
-//! its connection.
+//! No pool, no proxies, no HTTP/2: a check must open the connection that clients of the service
+//! would have to open, and must wait for nothing but the instance. Redirects are followed as Go's
+//! client does, because checks written for Go Sidecar rely on it. [`Dialer`] opens the connections.
+//! Dropping a request closes its connection.
 
 mod target;
 #[cfg(test)]
@@ -53,8 +53,8 @@ const HEAD_BYTES_MAX: usize = 256 * 1024;
 const HEAD_FIELDS_MAX: usize = 2000;
 /// Maximum number of cookies taken from a response.
 const COOKIES_MAX: usize = 32;
-/// Timeout of the body once the status is known. A server should be able to finish its response, but an
-/// endless body must not delay a good status.
+/// Timeout of the body once the status is known. A server should be able to finish its response,
+/// but an endless body must not delay a good status.
 const BODY_START_TIMEOUT: Duration = Duration::from_millis(200);
 /// Checks that a URL can be requested.
 ///
@@ -227,9 +227,9 @@ impl HttpClient {
 
     /// Requests `url` (`http` or `https`), following up to [`REDIRECTS_MAX`] redirects.
     ///
-    /// An empty host with a port, `http://:9090/x`, means this machine; the server receives `Host: :9090`,
-    /// as from Go. The whole request takes at most `limit`. `headers` replace the client's own fields, and
-    /// are not sent after a redirect to another server.
+    /// An empty host with a port, `http://:9090/x`, means this machine; the server receives
+    /// `Host: :9090`, as from Go. The whole request takes at most `limit`. `headers` replace the
+    /// client's own fields, and are not sent after a redirect to another server.
     ///
     /// # Errors
     /// When there is no HTTP response; any status is a response.
@@ -246,9 +246,9 @@ impl HttpClient {
         self.send(url, content, limit).await
     }
 
-    /// Sends a JSON document to `url` by POST, with a `Cookie` header unless `cookie` is empty. Otherwise
-    /// like [`HttpClient::get`]. Redirects are followed as Go does: with 307 and 308 the document is sent
-    /// again, with others the new URL is requested without it.
+    /// Sends a JSON document to `url` by POST, with a `Cookie` header unless `cookie` is empty.
+    /// Otherwise like [`HttpClient::get`]. Redirects are followed as Go does: with 307 and 308 the
+    /// document is sent again, with others the new URL is requested without it.
     ///
     /// # Errors
     /// When there is no HTTP response; any status is a response.
@@ -267,8 +267,8 @@ impl HttpClient {
         self.send(url, content, limit).await
     }
 
-    /// Requests `url` like [`HttpClient::get`], and returns once the head of the response has arrived. The
-    /// body has no timeout.
+    /// Requests `url` like [`HttpClient::get`], and returns once the head of the response has
+    /// arrived. The body has no timeout.
     ///
     /// # Errors
     /// When there is no HTTP response; any status is a response.
@@ -281,7 +281,8 @@ impl HttpClient {
     /// Requests `url` like [`HttpClient::get`], and reads the whole body.
     ///
     /// # Errors
-    /// When there is no response, when it is not complete in time, or when it is longer than `bytes_max`.
+    /// When there is no response, when it is not complete in time, or when it is longer than
+    /// `bytes_max`.
     pub async fn get_body(
         &self,
         url: &str,
@@ -296,9 +297,9 @@ impl HttpClient {
         Ok((status, response.read_body(bytes_max, deadline).await?))
     }
 
-    /// Requests `url` with these headers, or with `command` sends a POST without a body. Returns once the
-    /// head of the response has arrived. Redirects are not followed: the headers are meant for this server
-    /// alone.
+    /// Requests `url` with these headers, or with `command` sends a POST without a body. Returns
+    /// once the head of the response has arrived. Redirects are not followed: the headers are meant
+    /// for this server alone.
     ///
     /// # Errors
     /// When there is no HTTP response, or a redirect; any other status is a response.

@@ -76,7 +76,8 @@ impl HttpConnection {
         Self::handshake(settings, Box::new(stream)).await
     }
 
-    /// Stream and future are boxed: otherwise hyper's client is compiled for each type of stream, in each calling crate.
+    /// Stream and future are boxed: otherwise hyper's client is compiled for each type of stream,
+    /// in each calling crate.
     fn handshake(
         settings: &http1::Builder,
         stream: Box<dyn Stream>,
@@ -133,7 +134,8 @@ impl Body {
     /// The whole body.
     ///
     /// # Errors
-    /// When the connection breaks, the body is larger than `bytes_max`, or no piece arrives for as long as `silence_max`.
+    /// When the connection breaks, the body is larger than `bytes_max`, or no piece arrives for as
+    /// long as `silence_max`.
     pub async fn read_to_end(
         mut self,
         bytes_max: usize,

@@ -26,7 +26,8 @@ pub fn protocols() -> Protocols {
     protocols
 }
 
-/// Serves until the `shutdown`, and then waits for the open requests. Dropping the future closes only the listener.
+/// Serves until the `shutdown`, and then waits for the open requests. Dropping the future closes
+/// only the listener.
 pub fn serve(
     mut listener: TcpListener,
     router: Router,

@@ -13,8 +13,8 @@ pub struct Interface {
     pub index: u32,
     /// Name such as `eth0`.
     pub name: String,
-    /// Kind of a virtual interface, as `ip -details link` shows it: `bridge`, `veth`, `vxlan`. Empty for a
-    /// physical one.
+    /// Kind of a virtual interface, as `ip -details link` shows it: `bridge`, `veth`, `vxlan`.
+    /// Empty for a physical one.
     pub kind: String,
     /// Index of the bridge or bond that this interface is a port of.
     pub master: Option<u32>,

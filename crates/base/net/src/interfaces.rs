@@ -22,7 +22,8 @@ pub fn bridge_port(_: IpAddr) -> Option<catalog::BridgePort> {
 pub enum Reachability {
     /// A physical network card, or a virtual one that replaces it.
     Network,
-    /// An overlay, a dummy or the loopback interface: mostly addresses of pods or of a cluster's services.
+    /// An overlay, a dummy or the loopback interface: mostly addresses of pods or of a cluster's
+    /// services.
     Overlay,
     /// A host-internal bridge for containers or virtual machines, with the same address on every
     /// host.
@@ -43,7 +44,8 @@ const VETH_KINDS: [&str; 2] = ["netkit", "veth"];
 
 /// Likelihood that other hosts reach the addresses of `interface`, one of `all`.
 ///
-/// A bridge with a network card, a bond or a VLAN as port (`br0`, `vmbr0`) is the host's own interface.
+/// A bridge with a network card, a bond or a VLAN as port (`br0`, `vmbr0`) is the host's own
+/// interface.
 pub fn reachability(interface: &Interface, all: &[Interface]) -> Reachability {
     let has_uplink =
         || ports(interface, all).any(|port| UPLINK_KINDS.contains(&port.kind.as_str()));
@@ -93,7 +95,8 @@ pub fn interfaces() -> Vec<Interface> {
     })
 }
 
-/// The interfaces of this host, as far as they are known: one with the source address of the default route.
+/// The interfaces of this host, as far as they are known: one with the source address of the
+/// default route.
 #[cfg(not(target_os = "linux"))]
 pub fn interfaces() -> Vec<Interface> {
     default_route_interface()
@@ -118,8 +121,8 @@ pub fn any_source(destination: IpAddr) -> SocketAddr {
     }
 }
 
-/// The source address of packets to `destination`; `None` without a route. Connecting a UDP socket only looks
-/// up the route and sends nothing.
+/// The source address of packets to `destination`; `None` without a route. Connecting a UDP socket
+/// only looks up the route and sends nothing.
 pub fn source_towards(destination: IpAddr) -> Option<IpAddr> {
     let socket = match UdpSocket::bind(any_source(destination)) {
         // All UDP ports are in use, so ask the kernel for the route through netlink instead.
@@ -185,7 +188,8 @@ mod tests {
     #[test]
     fn containers_are_behind_bridges_of_pairs_and_pairs_without_a_network() {
         let host: IpAddr = [10, 0, 0, 1].into();
-        // Kind, kinds of its ports, whether it has a network and the host's address, and the expected result.
+        // Kind, kinds of its ports, whether it has a network and the host's address, and the
+        // expected result.
         for (kind, ports, has_network, has_host, expected) in [
             ("bridge", &["veth", "veth"][..], true, false, true),
             ("bridge", &["veth", ""], true, false, false),

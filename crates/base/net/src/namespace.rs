@@ -1,7 +1,8 @@
 //! Sockets inside the network namespace of another process. Only Linux has such namespaces.
 //!
-//! A socket belongs to the namespace in which it was created. So the calling thread enters it for that one system call,
-//! which needs `CAP_SYS_ADMIN`, and `CAP_SYS_PTRACE` for the process of another user.
+//! A socket belongs to the namespace in which it was created. So the calling thread enters it for
+//! that one system call, which needs `CAP_SYS_ADMIN`, and `CAP_SYS_PTRACE` for the process of
+//! another user.
 
 use std::{io, net::SocketAddr};
 

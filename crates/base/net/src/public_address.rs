@@ -4,9 +4,9 @@ use std::net::IpAddr;
 
 /// Returns whether an address may belong to a machine on the internet.
 ///
-/// The exceptions are loopback, link-local and private addresses (RFC 1918), the shared ones that Tailscale and carriers
-/// use (100.64.0.0/10, RFC 6598), and unique local ones (fc00::/7). All other reserved blocks count as public, which is the
-/// safe answer for access rules.
+/// The exceptions are loopback, link-local and private addresses (RFC 1918), the shared ones that
+/// Tailscale and carriers use (100.64.0.0/10, RFC 6598), and unique local ones (fc00::/7). All
+/// other reserved blocks count as public, which is the safe answer for access rules.
 pub fn is_public(ip: IpAddr) -> bool {
     let is_local = match ip.to_canonical() {
         IpAddr::V4(ip) => {

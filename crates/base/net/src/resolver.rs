@@ -38,7 +38,8 @@ use crate::interfaces::source_towards;
 use sys::files::file_fingerprint::FileFingerprint;
 use sys::process::descriptors;
 
-/// Maximum time in the cache, regardless of the time to live: health checks repeat a name every few seconds.
+/// Maximum time in the cache, regardless of the time to live: health checks repeat a name every few
+/// seconds.
 const CACHE_TTL_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of names in the cache.
 const CACHED_NAMES_MAX: usize = 1024;
@@ -50,8 +51,8 @@ const SRV_TARGETS_MAX: usize = 64;
 /// The port of name servers.
 const DNS_PORT: u16 = 53;
 
-/// Resolves names with `/etc/hosts` and the name servers of `/etc/resolv.conf`. Cheap to clone; clones share
-/// the cache.
+/// Resolves names with `/etc/hosts` and the name servers of `/etc/resolv.conf`. Cheap to clone;
+/// clones share the cache.
 #[derive(Debug, Clone)]
 pub struct Resolver {
     inner: Arc<Inner>,
@@ -128,8 +129,8 @@ impl Resolver {
         }
     }
 
-    /// Answers the names in [`LocalHost::static_addresses`] without asking DNS. A health check then tests the address that
-    /// clients get, and passes while DNS is down.
+    /// Answers the names in [`LocalHost::static_addresses`] without asking DNS. A health check then
+    /// tests the address that clients get, and passes while DNS is down.
     #[must_use]
     pub fn with_static_addresses(mut self, host_rx: watch::Receiver<LocalHost>) -> Self {
         self.host_rx = Some(host_rx);
@@ -188,8 +189,9 @@ impl Resolver {
         Ok(addresses)
     }
 
-    /// The socket addresses of a name, the best reachable first. An SRV name such as `_sidecar._tcp.example.com`
-    /// stands for its targets and their ports, in the order of their priorities. Never empty.
+    /// The socket addresses of a name, the best reachable first. An SRV name such as
+    /// `_sidecar._tcp.example.com` stands for its targets and their ports, in the order of their
+    /// priorities. Never empty.
     ///
     /// # Errors
     /// No name server answers, or the name has no address.
@@ -310,8 +312,8 @@ enum LookupKind {
     Services,
 }
 
-/// Queries the candidates for `name` in order, until one has records. Boxed, since each crate that awaits an `async fn`
-/// compiles its own copy.
+/// Queries the candidates for `name` in order, until one has records. Boxed, since each crate that
+/// awaits an `async fn` compiles its own copy.
 fn search<'a>(
     settings: &'a ResolvConf,
     name: &'a str,

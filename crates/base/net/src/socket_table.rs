@@ -1,4 +1,5 @@
-//! Parser of the kernel's tables of sockets: `tcp`, `tcp6`, `udp` and `udp6` in `/proc/PID/net`. Pure.
+//! Parser of the kernel's tables of sockets: `tcp`, `tcp6`, `udp` and `udp6` in `/proc/PID/net`.
+//! Pure.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -21,7 +22,8 @@ pub(crate) struct SocketEntry {
 }
 
 impl SocketEntry {
-    /// Parses a line: columns 2 and 3 are the addresses, 4 the state, 10 the inode. Returns `None` for the heading.
+    /// Parses a line: columns 2 and 3 are the addresses, 4 the state, 10 the inode. Returns `None`
+    /// for the heading.
     pub(crate) fn parse(line: &str) -> Option<Self> {
         let mut columns = line.split_ascii_whitespace().skip(1);
         Some(Self {

@@ -1,4 +1,5 @@
-//! Both ends of a TLS connection in tests, with the certificates in `tests/vectors/tls` of this crate.
+//! Both ends of a TLS connection in tests, with the certificates in `tests/vectors/tls` of this
+//! crate.
 
 #![allow(clippy::unwrap_used, reason = "only tests use this module")]
 

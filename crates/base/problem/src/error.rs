@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Code, Problem, join_non_empty, printable};
 
-/// Exit codes of the operator's commands. They are part of the interface; `docs/reference/commands.md` and
-/// `--help` show them.
+/// Exit codes of the operator's commands. They are part of the interface;
+/// `docs/reference/commands.md` and `--help` show them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "u8", into = "u8")]
 #[repr(u8)]

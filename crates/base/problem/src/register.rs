@@ -58,7 +58,8 @@ impl Default for Reporter {
 }
 
 impl Reporter {
-    /// Logs only at the level `debug` from now on, for problems that the reader of the log cannot solve.
+    /// Logs only at the level `debug` from now on, for problems that the reader of the log cannot
+    /// solve.
     pub fn make_quiet(&mut self) {
         self.is_quiet = true;
     }

@@ -9,7 +9,8 @@ use tokio::time::Instant;
 const STABLE_TIME: Duration = Duration::from_secs(10);
 
 /// Exponential backoff: each delay between attempts is twice the previous one. Only
-/// [`Backoff::next_deadline`] and [`Backoff::pending`] read the clock, so pure code can use the rest.
+/// [`Backoff::next_deadline`] and [`Backoff::pending`] read the clock, so pure code can use the
+/// rest.
 #[derive(Debug, Clone, Copy)]
 pub struct Backoff {
     first: Duration,
@@ -51,7 +52,8 @@ impl Backoff {
         *self.due.insert(due)
     }
 
-    /// Returns the deadline set by [`Backoff::next_deadline`]; `None` if the next attempt is already due.
+    /// Returns the deadline set by [`Backoff::next_deadline`]; `None` if the next attempt is
+    /// already due.
     pub fn pending(&self) -> Option<Instant> {
         self.due.filter(|due| *due > Instant::now())
     }

@@ -1,7 +1,8 @@
 //! The numbered, bounded journal behind the event streams, the history and the webhooks.
 //!
-//! Entries have consecutive numbers from 1. The cursor of a reader is the number of the last entry that it has read. The
-//! journal does not know its readers, so a slow one costs nothing: it loses the oldest entries, and learns of the loss.
+//! Entries have consecutive numbers from 1. The cursor of a reader is the number of the last entry
+//! that it has read. The journal does not know its readers, so a slow one costs nothing: it loses
+//! the oldest entries, and learns of the loss.
 
 use std::collections::{VecDeque, vec_deque::Iter};
 
@@ -57,7 +58,8 @@ impl<T> Journal<T> {
         self.entries.iter()
     }
 
-    /// Returns the entries after a cursor; `None` if some of them are no longer kept, or if it is ahead of the journal.
+    /// Returns the entries after a cursor; `None` if some of them are no longer kept, or if it is
+    /// ahead of the journal.
     pub fn after(&self, cursor: u64) -> Option<Iter<'_, T>> {
         let unread = usize::try_from(self.last.checked_sub(cursor)?).ok()?;
         let read = self.entries.len().checked_sub(unread)?;
@@ -107,7 +109,8 @@ impl<T: Clone> Cursor<T> {
         Some(Ok(entry.clone()))
     }
 
-    /// Waits for the next entry; `None` after the last one of a journal that was dropped. Cancel safe.
+    /// Waits for the next entry; `None` after the last one of a journal that was dropped. Cancel
+    /// safe.
     pub async fn next(&mut self) -> Option<Result<T, Lagged>> {
         // A reader with a long backlog must not block other tasks.
         tokio::task::coop::consume_budget().await;

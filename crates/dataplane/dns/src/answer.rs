@@ -14,13 +14,13 @@ use super::{
     zone::{Node, Zone, ZoneLookup},
 };
 
-/// Maximum length of an answer by UDP. Packets of this size are never fragmented; fragments get lost and can
-/// be forged.
+/// Maximum length of an answer by UDP. Packets of this size are never fragmented; fragments get
+/// lost and can be forged.
 pub(super) const DATAGRAM_BYTES_MAX: u16 = 1232;
 /// Maximum length of an answer over UDP to a client that does not announce a limit with EDNS.
 const NON_EDNS_BYTES_MAX: u16 = 512;
-/// Maximum number of addresses or ports in an answer. If there are more, each answer has a different
-/// selection.
+/// Maximum number of addresses or ports in an answer. If there are more, each answer has a
+/// different selection.
 const RECORDS_MAX: usize = 256;
 /// Length of the EDNS record in an answer.
 const EDNS_BYTES: u16 = 11;
@@ -34,7 +34,8 @@ const POINTER_MAX: usize = 0x3fff;
 pub(super) enum Transport {
     /// By UDP.
     Datagram,
-    /// By UDP, from an address over the rate limit. Only TCP can prove that the address is not spoofed.
+    /// By UDP, from an address over the rate limit. Only TCP can prove that the address is not
+    /// spoofed.
     RateLimited,
     /// By TCP.
     Stream,
@@ -62,8 +63,8 @@ pub(super) struct AnsweredQuery {
     pub(super) truncated: bool,
 }
 
-/// Writes the answer to `message` into `out`. Where there are several records, `rotation` selects the first.
-/// Returns `None` for messages that must not be answered.
+/// Writes the answer to `message` into `out`. Where there are several records, `rotation` selects
+/// the first. Returns `None` for messages that must not be answered.
 pub(super) fn answer(
     message: &[u8],
     transport: Transport,
@@ -265,7 +266,8 @@ impl ResponseWriter<'_> {
         Ok(())
     }
 
-    /// Writes a record, with its owner's name as a pointer to the offset `owner`. Returns whether it fits.
+    /// Writes a record, with its owner's name as a pointer to the offset `owner`. Returns whether
+    /// it fits.
     fn write_record(&mut self, owner: usize, record: &EncodedRecord) -> Result<bool, ProtoError> {
         let bytes = record.bytes();
         if self.encoder.offset() + 2 + bytes.len() > self.max_len {

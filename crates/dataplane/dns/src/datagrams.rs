@@ -1,5 +1,5 @@
-//! DNS over UDP. Datagrams are received in batches. Each answer is sent from the address that received the
-//! question, which the system would not ensure on a host with several addresses.
+//! DNS over UDP. Datagrams are received in batches. Each answer is sent from the address that
+//! received the question, which the system would not ensure on a host with several addresses.
 //!
 //! hickory-server starts a task for every query. Here one system call takes a batch of datagrams.
 

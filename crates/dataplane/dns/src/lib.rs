@@ -1,7 +1,9 @@
-//! DNS server for programs that look services up by name: small, and authoritative for the zone `sidecar`.
+//! DNS server for programs that look services up by name: small, and authoritative for the zone
+//! `sidecar`.
 //!
-//! Every answer is assembled from records that were prepared when the routes changed. The server runs on a
-//! thread of its own, so that no flood of questions takes time from other parts of the agent.
+//! Every answer is assembled from records that were prepared when the routes changed. The server
+//! runs on a thread of its own, so that no flood of questions takes time from other parts of the
+//! agent.
 //!
 //! - `names`: services as labels
 //! - `zone`: names in the zone; `service`: records of one service; `record`: records as bytes
@@ -129,7 +131,8 @@ async fn bind(address: SocketAddr, status: &SharedStatus) -> (UdpSocket, TcpList
             }
             Err(error) => error,
         };
-        // Finding the owner of the port scans all processes, so only a new kind of error is explained.
+        // Finding the owner of the port scans all processes, so only a new kind of error is
+        // explained.
         if explained.replace(error.kind()) != Some(error.kind()) {
             status.set_listening(Err(AgentPort::Dns.problem(address, &error)));
         }

@@ -1,18 +1,21 @@
 //! Converts service names to DNS labels, for places that restrict names: DNS, and files such as
 //! `/etc/services`.
 //!
-//! Services have arbitrary names, image references such as `nginx:1.2` included. A label consists of letters,
-//! digits and hyphens. If two services have the same label, the older service gets it, as with ServicePorts.
+//! Services have arbitrary names, image references such as `nginx:1.2` included. A label consists
+//! of letters, digits and hyphens. If two services have the same label, the older service gets it,
+//! as with ServicePorts.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
 use catalog::Timestamp;
 
-/// Maximum length of a label, in bytes: DNS allows 63, of which SRV records take one for an underscore.
+/// Maximum length of a label, in bytes: DNS allows 63, of which SRV records take one for an
+/// underscore.
 const LABEL_BYTES_MAX: usize = 62;
 
-/// The name of a service as a label: in lower case, with a hyphen for each character that is no letter, digit
-/// or hyphen, and without hyphens at the ends. `None` if the result is empty or too long.
+/// The name of a service as a label: in lower case, with a hyphen for each character that is no
+/// letter, digit or hyphen, and without hyphens at the ends. `None` if the result is empty or too
+/// long.
 pub fn label(name: &str) -> Option<String> {
     let hyphenated = name.chars().map(|c| match c.to_ascii_lowercase() {
         c if c.is_ascii_alphanumeric() => c,
@@ -32,8 +35,8 @@ pub struct ServiceLabels<'a> {
     pub nameless: Vec<String>,
 }
 
-/// Assigns labels to services. `oldest` returns the creation time of a service's oldest instance; it is
-/// called only for services with the same label.
+/// Assigns labels to services. `oldest` returns the creation time of a service's oldest instance;
+/// it is called only for services with the same label.
 pub fn assign_labels<'a>(
     services: impl IntoIterator<Item = &'a str>,
     oldest: impl Fn(&str) -> Timestamp,

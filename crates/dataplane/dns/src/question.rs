@@ -7,7 +7,8 @@ use hickory_proto::{
 
 /// Length of the header of a message.
 const HEADER_BYTES: usize = 12;
-/// Maximum number of additional records: one for EDNS, one for a signature, and some for future extensions.
+/// Maximum number of additional records: one for EDNS, one for a signature, and some for future
+/// extensions.
 const ADDITIONAL_MAX: u16 = 4;
 
 /// A message that requires an answer.
@@ -21,8 +22,9 @@ pub(super) struct Question<'a> {
 }
 
 impl<'a> Question<'a> {
-    /// Parses a message. Errors are reported by the response code in `head`. Returns `None` for messages
-    /// that must not be answered: responses, which could cause an endless loop, and fragments without an ID.
+    /// Parses a message. Errors are reported by the response code in `head`. Returns `None` for
+    /// messages that must not be answered: responses, which could cause an endless loop, and
+    /// fragments without an ID.
     pub(super) fn parse(message: &'a [u8]) -> Option<Self> {
         let mut decoder = BinDecoder::new(message);
         let Header { metadata, counts } = Header::read(&mut decoder).ok()?;
@@ -53,8 +55,8 @@ impl<'a> Question<'a> {
         let bytes = message
             .get(HEADER_BYTES..decoder.index())
             .unwrap_or_default();
-        // Type and class follow the name. Answers contain pointers into the name, so it must not contain a
-        // pointer itself.
+        // Type and class follow the name. Answers contain pointers into the name, so it must not
+        // contain a pointer itself.
         let labels = query.name.iter().map(|label| label.len() + 1);
         if bytes.len() != labels.sum::<usize>() + 1 + 4 {
             return Some(question);

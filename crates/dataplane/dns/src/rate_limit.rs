@@ -1,13 +1,14 @@
-//! Response rate limiting, to prevent DNS amplification with spoofed source addresses. Each address may
-//! receive a limited number of long answers by UDP per second. Beyond the limit it must retry by TCP, which
-//! proves its address.
+//! Response rate limiting, to prevent DNS amplification with spoofed source addresses. Each address
+//! may receive a limited number of long answers by UDP per second. Beyond the limit it must retry
+//! by TCP, which proves its address.
 
 use std::{
     hash::{BuildHasher as _, RandomState},
     net::IpAddr,
 };
 
-/// Bytes that an address may receive per second beyond twice the size of its queries: 50 long answers.
+/// Bytes that an address may receive per second beyond twice the size of its queries: 50 long
+/// answers.
 const BYTES_PER_SECOND: usize = 64 * 1024;
 /// Number of counters. Source addresses are hashed to them; addresses that share one at worst retry
 /// over TCP needlessly.

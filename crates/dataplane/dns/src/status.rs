@@ -19,8 +19,8 @@ use super::{answer::AnsweredQuery, zone::Zone};
 /// Maximum number of services without a DNS name that the status lists.
 const NAMELESS_MAX: usize = 1024;
 
-/// Record types with a counter of their own. The counter after them is for the rest, and for questions that
-/// could not be parsed.
+/// Record types with a counter of their own. The counter after them is for the rest, and for
+/// questions that could not be parsed.
 const RECORD_TYPES: [RecordType; 6] = [
     RecordType::A,
     RecordType::AAAA,

@@ -34,7 +34,8 @@ use super::{
 };
 use routes::{Endpoint, Route, Routes, udp_endpoints};
 
-/// SOA timers for secondary servers, in seconds. There are no such servers, but the record has the fields.
+/// SOA timers for secondary servers, in seconds. There are no such servers, but the record has the
+/// fields.
 const REFRESH: i32 = 3600;
 const RETRY: i32 = 600;
 const EXPIRE: i32 = 86_400;
@@ -108,8 +109,8 @@ fn has_dns_ports(instance: &catalog::Service) -> bool {
     })
 }
 
-/// Returns the services that own a ServicePort, healthy or not. Programs such as nginx resolve a name once, at their start,
-/// and exit if it does not exist.
+/// Returns the services that own a ServicePort, healthy or not. Programs such as nginx resolve a
+/// name once, at their start, and exit if it does not exist.
 fn port_owners<'a>(routes: &'a Routes, snapshot: &'a Snapshot) -> BTreeSet<&'a str> {
     let routed = routes.by_port.values().chain(routes.udp.values());
     let mut owners = BTreeSet::from_iter(routed.map(|route| &*route.service));
@@ -208,7 +209,8 @@ impl Zone {
             let created = services.map(|service| service.created);
             created.min().unwrap_or(Timestamp::EPOCH)
         };
-        // A service keeps its label while none of its instances is healthy, as it keeps its ServicePorts.
+        // A service keeps its label while none of its instances is healthy, as it keeps its
+        // ServicePorts.
         let unhealthy = existing().filter(|service| !service.is_alive() && has_dns_ports(service));
         let unhealthy = unhealthy.map(|service| service.name.as_str());
         let names: BTreeSet<&str> = inputs_by_service.keys().copied().chain(unhealthy).collect();
@@ -321,7 +323,8 @@ impl Zone {
         }
     }
 
-    /// The service with this label. Underscores match hyphens, since some service names contain underscores.
+    /// The service with this label. Underscores match hyphens, since some service names contain
+    /// underscores.
     fn service(&self, label: &[u8]) -> Option<&ServiceRecords> {
         let label = if label.contains(&b'_') {
             let hyphen = |byte: &u8| if *byte == b'_' { b'-' } else { *byte };

@@ -1,4 +1,5 @@
-//! The values of `SIDECAR_PROXY`. A new data plane is a folder of this crate and a variant of [`DataPlaneKind`].
+//! The values of `SIDECAR_PROXY`. A new data plane is a folder of this crate and a variant of
+//! [`DataPlaneKind`].
 
 use std::{net::IpAddr, path::PathBuf, sync::Arc};
 

@@ -4,7 +4,8 @@ use std::{io, net::SocketAddr, time::Duration};
 
 use tokio::{net::TcpStream, time::timeout};
 
-/// Returns whether the endpoint's host does not respond or is unreachable. A live host accepts or refuses.
+/// Returns whether the endpoint's host does not respond or is unreachable. A live host accepts or
+/// refuses.
 pub(crate) fn is_host_unreachable(error: &io::Error) -> bool {
     use io::ErrorKind::{HostUnreachable, NetworkUnreachable, TimedOut};
     matches!(

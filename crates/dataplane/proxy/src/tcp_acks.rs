@@ -76,7 +76,8 @@ fn read_acks(stream: &TcpStream) -> io::Result<Option<Acknowledgements>> {
 /// Acknowledgements of one connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Acknowledgements {
-    /// Number of retransmissions without an acknowledgement, or of probes while the peer accepts no data.
+    /// Number of retransmissions without an acknowledgement, or of probes while the peer accepts no
+    /// data.
     retransmissions: u8,
     /// Number of segments without an acknowledgement.
     in_flight: u32,

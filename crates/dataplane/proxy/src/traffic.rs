@@ -1,5 +1,5 @@
-//! Traffic counters of this host's data plane, in one format for all data planes. The numbers only grow, and readers
-//! derive rates from them. Collected only on demand.
+//! Traffic counters of this host's data plane, in one format for all data planes. The numbers only
+//! grow, and readers derive rates from them. Collected only on demand.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::SystemTime};
 
@@ -76,7 +76,8 @@ impl PortTraffic {
         }
     }
 
-    /// Adds the traffic of an endpoint, also to the port's total of requests or, in mode tcp, of connections.
+    /// Adds the traffic of an endpoint, also to the port's total of requests or, in mode tcp, of
+    /// connections.
     pub fn add(&mut self, endpoint: EndpointTraffic, is_tcp: bool) {
         if is_tcp {
             self.connections_total += endpoint.requests_total;
@@ -86,8 +87,8 @@ impl PortTraffic {
         self.merge(endpoint);
     }
 
-    /// Adds the traffic of an endpoint. An address occurs twice if two data planes serve it, or if a proxy counts gRPC
-    /// apart from other requests.
+    /// Adds the traffic of an endpoint. An address occurs twice if two data planes serve it, or if
+    /// a proxy counts gRPC apart from other requests.
     pub fn merge(&mut self, endpoint: EndpointTraffic) {
         if let Some(sum_ms) = endpoint.sum_ms {
             *self.sum_ms.get_or_insert_default() += sum_ms;

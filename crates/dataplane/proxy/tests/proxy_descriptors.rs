@@ -1,5 +1,5 @@
-//! Test of the built-in data plane without free file descriptors. It has its own file because the limit
-//! applies to the whole process.
+//! Test of the built-in data plane without free file descriptors. It has its own file because the
+//! limit applies to the whole process.
 
 use std::{fs::File, net::SocketAddr, sync::Arc, time::Duration};
 

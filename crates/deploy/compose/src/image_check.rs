@@ -1,4 +1,5 @@
-//! The part of the data rule that needs the new images, and so runs after the build: an image may set another `PGDATA`.
+//! The part of the data rule that needs the new images, and so runs after the build: an image may
+//! set another `PGDATA`.
 
 use std::path::Path;
 
@@ -32,7 +33,8 @@ async fn image_variables(
     variables
 }
 
-/// The variables such as `PGDATA` of a service's next container, from its image and the Compose file.
+/// The variables such as `PGDATA` of a service's next container, from its image and the Compose
+/// file.
 pub async fn data_variables(
     docker: &DockerClient,
     project: &Project,
@@ -97,8 +99,8 @@ async fn check(docker: &DockerClient, plan: &Plan<'_>, name: &str) -> Option<Fai
         let is_migrated =
             match records.find_map(|record| redirect_target(service, record, old, &new)) {
                 None => continue,
-                // Files in the new directory suggest a migration such as `pg_upgrade`, unless it is a
-                // parent of the old one.
+                // Files in the new directory suggest a migration such as `pg_upgrade`, unless it is
+                // a parent of the old one.
                 Some(NewTarget::Sibling(path)) => {
                     !Path::new(old).starts_with(&path) && has_files(&path.to_string_lossy()).await
                 }
@@ -157,7 +159,8 @@ async fn unverified_path(
     Some(FailedCheck::data_at_risk(name, problem))
 }
 
-/// Whether these mounts have files at a path of their container. An unreadable mount counts as filled.
+/// Whether these mounts have files at a path of their container. An unreadable mount counts as
+/// filled.
 async fn has_files_at(
     docker: &DockerClient,
     plan: &Plan<'_>,

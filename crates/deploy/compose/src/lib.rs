@@ -1,12 +1,13 @@
 //! Runs one host's part of a Compose project. An override file makes Compose start some services
 //! here, and stand-ins for the others.
 //!
-//! `preparation` collects facts from Compose (`compose_cli`) and Docker (`engine`); their types are in
-//! `project`. The decisions do no I/O: `plan` gives each service its role, `preflight` rejects
+//! `preparation` collects facts from Compose (`compose_cli`) and Docker (`engine`); their types are
+//! in `project`. The decisions do no I/O: `plan` gives each service its role, `preflight` rejects
 //! plans that cannot work or would lose `data`, and `override_file` renders the result. `deploy`
 //! applies that file without downtime.
 //!
-//! The crate `fleet` also uses `files`, `options`, `output` and `rules` on a laptop, so only these are built for macOS.
+//! The crate `fleet` also uses `files`, `options`, `output` and `rules` on a laptop, so only these
+//! are built for macOS.
 
 pub mod files;
 pub mod options;

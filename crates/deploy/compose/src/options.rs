@@ -1,4 +1,5 @@
-//! The options of `sidecar compose`, `deploy` and `up`, and the stages into which `up` divides a deploy. Pure.
+//! The options of `sidecar compose`, `deploy` and `up`, and the stages into which `up` divides a
+//! deploy. Pure.
 
 use std::{collections::BTreeSet, num::NonZeroUsize, time::Duration};
 
@@ -22,8 +23,8 @@ pub struct DeployOptions {
     pub profiles: Vec<String>,
 }
 
-/// The steps that `sidecar up` asks of one host at a time. Every stage also updates the stand-ins. This type is part of the SSH
-/// protocol.
+/// The steps that `sidecar up` asks of one host at a time. Every stage also updates the stand-ins.
+/// This type is part of the SSH protocol.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Stage {
@@ -36,7 +37,8 @@ pub struct Stage {
     pub arriving: Vec<String>,
     #[serde(rename = "stage")]
     pub kind: StageKind,
-    /// The services to which the stage applies. In the preflight checks, those that the user has named.
+    /// The services to which the stage applies. In the preflight checks, those that the user has
+    /// named.
     pub subjects: Vec<String>,
     /// The IDs of containers that restart with a dependency or because of `--recreate`. A single
     /// stage cannot determine these itself.
@@ -51,8 +53,8 @@ pub struct Stage {
     /// Set on the host: whether its agent has recorded the deploy's desired state.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_tracked: bool,
-    /// Set on the host: the IDs of the containers that the preflight checks found outdated. `None` after a failed stage, whose
-    /// rollback may have brought back others.
+    /// Set on the host: the IDs of the containers that the preflight checks found outdated. `None`
+    /// after a failed stage, whose rollback may have brought back others.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outdated: Option<BTreeSet<String>>,
 }

@@ -88,7 +88,8 @@ pub fn format_note(text: &str) -> String {
     format!("{NOTE}{text}")
 }
 
-/// A service whose old container stops before its new one starts. This type is part of the SSH protocol.
+/// A service whose old container stops before its new one starts. This type is part of the SSH
+/// protocol.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StopFirst {

@@ -298,8 +298,9 @@ impl PlanInputs {
         let (mut plan, mut review) = self.review(invocation)?;
         let (options, console) = (&invocation.options, self.console);
         if plan.stage.is_some() {
-            // `sidecar up` has checked the final placement, and has printed the warnings. Services that share files may be apart
-            // between two stages, so such a check is only recorded if the user has overridden it.
+            // `sidecar up` has checked the final placement, and has printed the warnings. Services
+            // that share files may be apart between two stages, so such a check is only recorded if
+            // the user has overridden it.
             review.failed_checks.retain(|FailedCheck { id, .. }| {
                 id.code != CheckCode::Separation
                     || options.force
@@ -397,8 +398,8 @@ impl PlanInputs {
         Ok((draft, validated))
     }
 
-    /// Whether [`PlanInputs::commit`] would change nothing for a plan of the preflight checks. `installed` is the text of the present
-    /// override file.
+    /// Whether [`PlanInputs::commit`] would change nothing for a plan of the preflight checks.
+    /// `installed` is the text of the present override file.
     pub fn is_committed(&self, mut plan: Plan<'_>, installed: &str) -> bool {
         record_mounts(&mut plan);
         // These fields depend on the files' location, which is a scratch directory here.
@@ -477,7 +478,8 @@ pub async fn require_same_daemon(docker: &DockerClient, agent: &impl Cluster) ->
     Ok(())
 }
 
-/// Prints the checks that fail for the first time. They end the command, unless `--force` overrides them.
+/// Prints the checks that fail for the first time. They end the command, unless `--force` overrides
+/// them.
 fn enforce(
     plan: &mut Plan<'_>,
     failed_checks: Vec<FailedCheck>,

@@ -33,9 +33,11 @@ pub struct DeployedContainer {
     pub instance: Option<Status>,
     /// Whether the container was OOM-killed.
     pub is_out_of_memory: bool,
-    /// Set if Docker has restarted the container or is about to, within the requested [`HistoryDepth`].
+    /// Set if Docker has restarted the container or is about to, within the requested
+    /// [`HistoryDepth`].
     pub restart: Option<RestartInfo>,
-    /// Time since the container last started; zero if that is outside the requested [`HistoryDepth`].
+    /// Time since the container last started; zero if that is outside the requested
+    /// [`HistoryDepth`].
     pub uptime: Duration,
 }
 
@@ -58,7 +60,8 @@ pub struct RestartInfo {
     pub last_run: LastRun,
 }
 
-/// How far back the starts and restarts of containers are read. Each container takes a request or two.
+/// How far back the starts and restarts of containers are read. Each container takes a request or
+/// two.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HistoryDepth {
     None,

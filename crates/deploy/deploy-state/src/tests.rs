@@ -143,7 +143,8 @@ fn lack_of_memory_is_named() {
 fn exit_with_zero_is_judged_by_how_the_service_ran_before() {
     use Behaviour::{Absent, Failing, Recycling, Steady};
     use ExitVerdict::{Crash, Expected, Suspicious};
-    // The verdicts are those for a replaced server, an unchanged server, and a replaced service without a port.
+    // The verdicts are those for a replaced server, an unchanged server, and a replaced service
+    // without a port.
     for (behaviour, run_seconds, seconds, verdicts) in [
         (Steady, 0, 0, [Crash, Crash, Crash]),
         (Steady, 0, 2, [Crash, Suspicious, Suspicious]),

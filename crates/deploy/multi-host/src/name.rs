@@ -34,7 +34,8 @@ pub fn conflict_with_shell(checkout: &Checkout) -> Option<Problem> {
     })
 }
 
-/// Returns an error if `sidecar down` has found an unrelated project with the same name, as happens with directories called `app`.
+/// Returns an error if `sidecar down` has found an unrelated project with the same name, as happens
+/// with directories called `app`.
 pub fn conflict_with_hosts(checkout: &Checkout, hosts: &[Host]) -> Option<Problem> {
     let Checkout {
         settings,
@@ -82,8 +83,9 @@ pub fn conflict_with_hosts(checkout: &Checkout, hosts: &[Host]) -> Option<Proble
     )
 }
 
-/// Returns a warning if `docker compose` without `-p` acts on another project in a host's project directory. Our override file names
-/// the project, but Compose may not read it, and `.env` takes precedence.
+/// Returns a warning if `docker compose` without `-p` acts on another project in a host's project
+/// directory. Our override file names the project, but Compose may not read it, and `.env` takes
+/// precedence.
 pub fn conflict_on_host(root: &Path, manifest: &Manifest, reads_override: bool) -> Option<Problem> {
     let find = |files: &[String]| {
         let mut settings = Settings::default();

@@ -85,7 +85,8 @@ fn project_directory_opens_whole_and_its_unfinished_change_can_be_applied_and_ro
     }
 }
 
-/// Reads a recorded frame from its bytes on the wire, and asserts that this version writes the same bytes.
+/// Reads a recorded frame from its bytes on the wire, and asserts that this version writes the same
+/// bytes.
 fn frame(line: &str) -> Frame {
     let (kind, content) = line.as_bytes().split_at(1);
     let content = match kind {

@@ -1,5 +1,6 @@
-//! Tests with the gossip of released versions, from `tests/vectors/released`. Agents of all versions work in one cluster, so
-//! this one has to read each message, and to write it as its sender did.
+//! Tests with the gossip of released versions, from `tests/vectors/released`. Agents of all
+//! versions work in one cluster, so this one has to read each message, and to write it as its
+//! sender did.
 
 use bytes::Bytes;
 use catalog::{Service, json};

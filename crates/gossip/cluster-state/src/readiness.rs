@@ -1,11 +1,13 @@
 //! Readiness gate: delays routing until a started agent has a complete view.
 //!
-//! Before the join an agent knows its own host only, and before the first checks not even that. Routes of such a view
-//! would send clients to too few instances, or report that a service does not exist. So routing begins when the view is
-//! complete, or when the missing parts have timed out. The data plane keeps the routes of an earlier agent until then.
+//! Before the join an agent knows its own host only, and before the first checks not even that.
+//! Routes of such a view would send clients to too few instances, or report that a service does not
+//! exist. So routing begins when the view is complete, or when the missing parts have timed out.
+//! The data plane keeps the routes of an earlier agent until then.
 //!
-//! Peers that have just started themselves have no complete view either. A restarted agent therefore waits until it
-//! holds records from before the restart, or until the other agents have had time to return.
+//! Peers that have just started themselves have no complete view either. A restarted agent
+//! therefore waits until it holds records from before the restart, or until the other agents have
+//! had time to return.
 
 use std::{
     sync::Arc,
@@ -78,7 +80,8 @@ impl ReturningPeers {
         }
     }
 
-    /// Returns whether the wait is over. `has_old_records` states that a peer has sent records from before the restart.
+    /// Returns whether the wait is over. `has_old_records` states that a peer has sent records from
+    /// before the restart.
     pub(crate) fn is_over(
         &mut self,
         members: usize,

@@ -46,7 +46,8 @@ impl GuestOutputs {
             .iter_mut()
             .filter(|port| port.state == PortState::Served)
         {
-            // A port of a project stays open without an instance: its clients wait through a deploy, as those of a stand-in do.
+            // A port of a project stays open without an instance: its clients wait through a
+            // deploy, as those of a stand-in do.
             let key = (port.protocol(), port.port.unwrap_or_default());
             let same = services
                 .iter()

@@ -1,7 +1,7 @@
 //! Messages on a guest's connection, after the handshake. Keys may be added, but never changed.
 //!
-//! The member sends [`Update`] whenever something changes, and in reply to each [`GuestReport`]. An idle
-//! guest sends an empty report every few seconds, so each side notices when the other is gone.
+//! The member sends [`Update`] whenever something changes, and in reply to each [`GuestReport`]. An
+//! idle guest sends an empty report every few seconds, so each side notices when the other is gone.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use traffic::GuestCalls;
 
-/// Time between two reports of an idle guest. A report and its reply take about 270 bytes with their packets.
+/// Time between two reports of an idle guest. A report and its reply take about 270 bytes with
+/// their packets.
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(4);
 /// Timeout for a message that may contain all records.
 pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);

@@ -275,7 +275,8 @@ impl Probes {
         Some(has_found)
     }
 
-    /// Returns the address of a host if the guest reaches it there, and the host still serves guests.
+    /// Returns the address of a host if the guest reaches it there, and the host still serves
+    /// guests.
     pub(crate) fn direct_address(&self, mirror: &ClusterMirror, name: &str) -> Option<SocketAddr> {
         let host = mirror.server(name)?;
         let reach = self.reach.get(&address_of(host.addr).authority())?;

@@ -30,7 +30,8 @@ const CONNECTIONS_MAX: usize = 1024;
 const DESCRIPTOR_SHARE: usize = 4;
 /// Timeout for sending the hello message, which fits into any socket buffer.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time without a report after which a guest counts as gone. It may be receiving all records meanwhile.
+/// Time without a report after which a guest counts as gone. It may be receiving all records
+/// meanwhile.
 const IDLE_TIMEOUT: Duration = TRANSFER_TIMEOUT.saturating_add(REPORT_INTERVAL);
 /// Maximum length of a report.
 const REPORT_BYTES_MAX: usize = 256 << 10;

@@ -1,4 +1,5 @@
-//! The pure parts of both sides together: a member's catalog, through the messages, to the ports of a guest.
+//! The pure parts of both sides together: a member's catalog, through the messages, to the ports of
+//! a guest.
 
 use std::{net::SocketAddr, sync::Arc, time::Instant};
 

@@ -18,7 +18,8 @@ const FILE: StateFile = StateFile {
 /// Maximum number of lines, old ones included.
 const LINES_MAX: usize = 2 * EVENTS_MAX;
 
-/// Reads the events that the previous agent stored. Malformed lines are skipped: the last one may be incomplete. Blocks.
+/// Reads the events that the previous agent stored. Malformed lines are skipped: the last one may
+/// be incomplete. Blocks.
 pub(super) fn load(directory: &StateDirectory) -> Vec<Event> {
     let events = directory.load(FILE, |content| {
         let lines = content.split(|byte| *byte == b'\n').skip(1);

@@ -1,4 +1,5 @@
-//! Combines the histories of all agents: each event once, with the time until all agents knew it. Pure.
+//! Combines the histories of all agents: each event once, with the time until all agents knew it.
+//! Pure.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -87,7 +88,8 @@ pub fn merge(
     }
     let mut events: Vec<ClusterEvent> = merged.into_values().collect();
     if service.is_some() {
-        // Derived events count, too: often the loss of its host is all that has happened to an instance.
+        // Derived events count, too: often the loss of its host is all that has happened to an
+        // instance.
         let observed = reports.iter().flat_map(|report| &report.events);
         let instances = observed.filter(|event| event.instance().is_some());
         let hosts: BTreeSet<&str> = instances.map(|event| &*event.host).collect();
@@ -169,8 +171,8 @@ fn first_times(mut observed: Vec<(Timestamp, &str)>) -> Vec<Timestamp> {
     firsts
 }
 
-/// Returns the identity of an event, and the time until its observer knew it, in microseconds. For a host's state, that
-/// time counts from the first observation.
+/// Returns the identity of an event, and the time until its observer knew it, in microseconds. For
+/// a host's state, that time counts from the first observation.
 fn identify(event: &Event, losses: &HostChangeTimes) -> Option<(EventKey, Option<u64>)> {
     match &event.incident {
         Incident::Instance {

@@ -44,8 +44,8 @@ impl History {
         journal.expire(|event| event.at < now.minus(LIFESPAN));
     }
 
-    /// Returns the newest events since `since`, at most `events_max`, oldest first. With a service, only its events and
-    /// those of hosts.
+    /// Returns the newest events since `since`, at most `events_max`, oldest first. With a service,
+    /// only its events and those of hosts.
     pub(super) fn events(
         &self,
         service: Option<&str>,
@@ -68,8 +68,9 @@ impl History {
         self.find_latest(host, id, |_, reason| reason.clone())
     }
 
-    /// Returns the events of changes that happened while this agent did not run: instances of the snapshot that have
-    /// another status than in the journal, and a newer record than the whole journal.
+    /// Returns the events of changes that happened while this agent did not run: instances of the
+    /// snapshot that have another status than in the journal, and a newer record than the whole
+    /// journal.
     pub(super) fn missed_events(&self, snapshot: &Snapshot, now: Timestamp) -> Vec<Event> {
         let Some(newest) = self.journal().entries().map(|event| event.at).max() else {
             return Vec::new();
@@ -79,7 +80,8 @@ impl History {
             let recorded =
                 self.find_latest(&service.hostname, &service.id, |status, _| Some(status));
             if recorded != Some(service.status) {
-                // Another agent derives the return of an instance from that of its host; this one has a new record.
+                // Another agent derives the return of an instance from that of its host; this one
+                // has a new record.
                 let previous = recorded.filter(|status| *status != Status::Tombstone);
                 let event = Event::for_instance(
                     service,

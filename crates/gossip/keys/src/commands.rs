@@ -370,7 +370,8 @@ struct Census {
     absent: BTreeSet<String>,
 }
 
-/// Collects the rosters of all members, since only hosts in this agent's roster survive the expulsion.
+/// Collects the rosters of all members, since only hosts in this agent's roster survive the
+/// expulsion.
 async fn take_census(
     store: &Arc<KeyStore>,
     subject: &str,

@@ -63,7 +63,8 @@ impl GuestClient {
     /// Performs the handshake with a member. Returns the connection and the member's name.
     ///
     /// # Errors
-    /// If the other side is no member, is one of the `expelled` hosts, or does not serve this guest.
+    /// If the other side is no member, is one of the `expelled` hosts, or does not serve this
+    /// guest.
     pub async fn connect(
         &self,
         tcp: TcpStream,

@@ -15,7 +15,8 @@ use super::{key_file::parse_key, token::JoinToken};
 /// Maximum number of retired keys that are remembered.
 const RETIRED_MAX: usize = 16;
 
-/// Protection of gossip. A change passes through `Mixed`, so that hosts one step apart can communicate.
+/// Protection of gossip. A change passes through `Mixed`, so that hosts one step apart can
+/// communicate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Protection {
@@ -102,7 +103,8 @@ impl KeyDocument {
         }
     }
 
-    /// Returns the keys for a host that starts with `token`: the stored ones, unless the token is of another cluster.
+    /// Returns the keys for a host that starts with `token`: the stored ones, unless the token is
+    /// of another cluster.
     pub fn stored_or_initial(stored: Option<&StoredKeys>, token: &JoinToken) -> Self {
         let stored = stored.and_then(|stored| stored.document_for_token(token));
         stored.cloned().unwrap_or_else(|| Self::from_token(token))
@@ -182,7 +184,8 @@ impl KeyDocument {
         }
     }
 
-    /// The next revision with an additional key, which does not encrypt yet; `None` if there are too many valid keys.
+    /// The next revision with an additional key, which does not encrypt yet; `None` if there are
+    /// too many valid keys.
     #[must_use]
     pub fn with_next(&self, key: Key) -> Option<Self> {
         let document = Self {

@@ -1,7 +1,7 @@
 //! Text format of gossip keys, and the key file, which can change while the agent runs.
 //!
-//! The file is applied as a whole or not at all: while it is missing or invalid, the keys stay. No error and no log
-//! line contains any part of a key. `memberlist` implements the encryption.
+//! The file is applied as a whole or not at all: while it is missing or invalid, the keys stay. No
+//! error and no log line contains any part of a key. `memberlist` implements the encryption.
 
 use std::{
     io,
@@ -59,8 +59,8 @@ pub fn parse_key(text: &str) -> Result<Key, KeyTextError> {
     Key::new(&bytes).map_err(|_| KeyTextError::Length(bytes.len()))
 }
 
-/// Parses a key file: one key per line, the encryption key first. Blank lines and lines that start with `#` are
-/// ignored.
+/// Parses a key file: one key per line, the encryption key first. Blank lines and lines that start
+/// with `#` are ignored.
 ///
 /// # Errors
 /// If a line is not a valid key, or there is no key or too many.
@@ -93,7 +93,8 @@ fn unusable_file_problem(path: &Path, what: String, cause: impl ToString) -> Pro
 /// Loads the initial keys.
 ///
 /// # Errors
-/// If the file has no valid keys. Then the agent does not start, rather than run without the configured encryption.
+/// If the file has no valid keys. Then the agent does not start, rather than run without the
+/// configured encryption.
 pub async fn load(keys: &GossipKeys) -> Result<Option<Keyring>, Problem> {
     match keys {
         GossipKeys::None => Ok(None),

@@ -4,7 +4,8 @@
 //! A host gets its keys in one of two ways:
 //!
 //! - `key_file`: from environment variables or a file, which the operator changes on every host;
-//! - `token`: from a join line, which has the key or an invitation. Then the agents keep and change the keys themselves.
+//! - `token`: from a join line, which has the key or an invitation. Then the agents keep and change
+//!   the keys themselves.
 //!
 //! | module | job |
 //! |---|---|

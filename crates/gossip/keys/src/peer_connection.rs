@@ -1,5 +1,5 @@
-//! TLS connections between agents at their gossip ports, in which both sides prove their host keys. A message is its
-//! length in four bytes, and JSON. Each side begins with a [`Hello`].
+//! TLS connections between agents at their gossip ports, in which both sides prove their host keys.
+//! A message is its length in four bytes, and JSON. Each side begins with a [`Hello`].
 
 use std::{fmt, io, net::SocketAddr, sync::Arc};
 

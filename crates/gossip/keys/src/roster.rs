@@ -295,7 +295,8 @@ impl Roster {
 
     fn merge_invitations(&mut self, theirs: BTreeMap<Id, Invitation>) {
         for (id, invitation) in theirs {
-            // Uses and cancellations only accumulate, so an old copy cannot open an invitation again.
+            // Uses and cancellations only accumulate, so an old copy cannot open an invitation
+            // again.
             let (admitted, is_cancelled) = (invitation.admitted.clone(), invitation.is_cancelled);
             let own = self.invitations.entry(id).or_insert(invitation);
             own.admitted.extend(admitted);

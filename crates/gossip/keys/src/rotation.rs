@@ -30,7 +30,8 @@ use crate::{
 /// Delay before an expulsion retires a key, so that all proxies get the new key and datagrams in
 /// flight arrive.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
-/// Time that a change waits for gossip to declare a silent member dead. In a small cluster that takes about 4 s.
+/// Time that a change waits for gossip to declare a silent member dead. In a small cluster that
+/// takes about 4 s.
 const FAILURE_DETECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of distribution rounds for one change. Without concurrent changes, four are
 /// enough.
@@ -259,7 +260,8 @@ pub async fn change(
         let document = store.document();
         let mut report = run.distribute(&document).await;
         let trust = store.trust();
-        // This agent has adopted a newer document meanwhile. All hosts need that one before the next step.
+        // This agent has adopted a newer document meanwhile. All hosts need that one before the
+        // next step.
         if trust.document != document {
             continue;
         }
@@ -322,7 +324,8 @@ impl ChangeRun<'_> {
                 Some(first.ok_or(ChangeError::Unfinished)?)
             }
             KeyChange::Finish if next.is_none() => return Err(ChangeError::Finished),
-            // Operators of hosts with their own keys can allow plain text only after all others accept it.
+            // Operators of hosts with their own keys can allow plain text only after all others
+            // accept it.
             KeyChange::Open if document.protection == Protection::Private => next,
             _ => None,
         };

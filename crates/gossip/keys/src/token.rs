@@ -5,9 +5,10 @@
 //! sidecar1-  base64url of:  flags  length  key  length  cluster name  seeds, separated by commas  CRC-32 of all before
 //! ```
 //!
-//! An invitation has a secret and the inviter's fingerprint in place of the key, and a comma before its seeds. Versions 0.2.0
-//! and 0.3.0 take it for a token whose key has been retired, and go on with the stored keys. So a downgrade keeps an invited
-//! host in its cluster. The line of a [guest](crate::guest_line) has its secret in place of the key, and a flag.
+//! An invitation has a secret and the inviter's fingerprint in place of the key, and a comma before
+//! its seeds. Versions 0.2.0 and 0.3.0 take it for a token whose key has been retired, and go on
+//! with the stored keys. So a downgrade keeps an invited host in its cluster. The line of a
+//! [guest](crate::guest_line) has its secret in place of the key, and a flag.
 
 use std::{fmt, io};
 
@@ -25,7 +26,8 @@ pub const SEED_PORT: u16 = 7946;
 pub const PREFIX: &str = "sidecar1-";
 /// Flag of a cluster that still has hosts without a key.
 const OPEN: u8 = 1;
-/// Flag for `SIDECAR_PRIVATE`. Older versions refuse a token with it, and so never send in plain text.
+/// Flag for `SIDECAR_PRIVATE`. Older versions refuse a token with it, and so never send in plain
+/// text.
 const PRIVATE: u8 = 2;
 /// Flags for the kind of join line. Older versions reject a guest's line.
 const HOST: u8 = 0;
@@ -43,7 +45,8 @@ pub struct JoinToken {
     pub key: Key,
     /// Whether `key` is an invitation.
     pub is_invitation: bool,
-    /// Whether some hosts of the cluster have no key yet, so that gossip stays in plain text for now.
+    /// Whether some hosts of the cluster have no key yet, so that gossip stays in plain text for
+    /// now.
     pub is_open: bool,
     /// Whether hosts send all traffic through tunnels, as with `SIDECAR_PRIVATE`.
     pub is_private: bool,
@@ -280,7 +283,8 @@ mod tests {
     /// What a released version reads in a token: flags, key, name of the cluster, and seeds.
     type ReleasedToken = (u8, Vec<u8>, String, Vec<String>);
 
-    /// The parser of 0.2.0, which knows the flag 1, and of 0.3.0, which knows 1 and 2. It must share no code with today's.
+    /// The parser of 0.2.0, which knows the flag 1, and of 0.3.0, which knows 1 and 2. It must
+    /// share no code with today's.
     fn parse_as_released(text: &str, known_flags: u8) -> Option<ReleasedToken> {
         fn part(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
             let (length, rest) = bytes.split_first()?;

@@ -8,7 +8,8 @@
 //!   offline. Once an operator has finished a later rotation, that key stops working, like every
 //!   old key.
 //!
-//! Keys and expulsions always travel together, so a key that was made after an expulsion reaches only hosts that know of it.
+//! Keys and expulsions always travel together, so a key that was made after an expulsion reaches
+//! only hosts that know of it.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 

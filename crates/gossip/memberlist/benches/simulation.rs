@@ -61,8 +61,8 @@ fn cluster(seed: u64, hosts: usize, change: impl Fn(&mut Config)) -> Network {
     network.set_recording(false);
     for id in 0..hosts {
         let mut config = Network::config(name(id), id);
-        // Compression is most of the work when a thousand hosts join each other, and it does not change which
-        // messages arrive.
+        // Compression is most of the work when a thousand hosts join each other, and it does not
+        // change which messages arrive.
         config.compression = false;
         change(&mut config);
         if let Err(error) = network.add(config) {
@@ -88,7 +88,8 @@ fn cluster(seed: u64, hosts: usize, change: impl Fn(&mut Config)) -> Network {
     network
 }
 
-/// Measures virtual seconds per second of processor time, for a quiet cluster that is complete from the start.
+/// Measures virtual seconds per second of processor time, for a quiet cluster that is complete from
+/// the start.
 fn measure_speed(hours: Option<f64>, hosts: Option<f64>) {
     println!("# pace of the simulator; no invariant looks on");
     let sizes = hosts.map_or_else(|| vec![10, 100, 1000, 10_000], |hosts| vec![hosts as usize]);
@@ -134,8 +135,8 @@ fn prefilled_cluster(seed: u64, hosts: usize) -> Network {
     network
 }
 
-/// Returns the processor time of this thread, which excludes other load on the machine. Falls back to wall time
-/// if the system does not report it.
+/// Returns the processor time of this thread, which excludes other load on the machine. Falls back
+/// to wall time if the system does not report it.
 fn processor_time(begin: Instant) -> Duration {
     let schedstat = std::fs::read_to_string("/proc/thread-self/schedstat").ok();
     let nanos = schedstat.and_then(|line| line.split(' ').next()?.parse().ok());
@@ -192,8 +193,8 @@ fn measure_false_deaths(minutes: f64, hours: Option<f64>) {
     );
 }
 
-/// Stalls a quarter of the hosts for 1 to 32 seconds, again and again, after the experiments of the Lifeguard
-/// paper. Every death is a false one.
+/// Stalls a quarter of the hosts for 1 to 32 seconds, again and again, after the experiments of the
+/// Lifeguard paper. Every death is a false one.
 fn lifeguard() {
     const HOSTS: usize = 100;
     println!("# a quarter of {HOSTS} hosts stalled, again and again, for 10 virtual minutes each");
@@ -249,8 +250,8 @@ fn stress(stall: u64, hosts: usize, change: impl Fn(&mut Config)) -> (usize, usi
     counts
 }
 
-/// Measures the time from a crash to the first suspicion, to the first death, and until all hosts consider the
-/// host dead.
+/// Measures the time from a crash to the first suspicion, to the first death, and until all hosts
+/// consider the host dead.
 fn measure_detection() {
     println!("# detection of a crash, seconds after it (mean over runs)");
     println!("hosts  runs  suspected  theory  dead first  theory  dead everywhere");
@@ -258,8 +259,8 @@ fn measure_detection() {
         let mut sums = [0.0; 3];
         let mut network = Network::new(0, Instant::now());
         for run in 0..runs {
-            // A large cluster takes long to form, so it loses one host after the other. A small cluster is
-            // created for each run, since the crashes would change its size.
+            // A large cluster takes long to form, so it loses one host after the other. A small
+            // cluster is created for each run, since the crashes would change its size.
             if run == 0 || hosts < 100 {
                 network = cluster(100 + run, hosts, |_| {});
             }
@@ -290,8 +291,8 @@ fn measure_detection() {
             }
         }
         let mean = sums.map(|sum| sum / f64::from(runs as u32));
-        // With random targets, a crash is found after 1 / (1 - 1/e) rounds on average. Once confirmed, the
-        // suspicion has the shortest timeout.
+        // With random targets, a crash is found after 1 / (1 - 1/e) rounds on average. Once
+        // confirmed, the suspicion has the shortest timeout.
         let theory = 1.0 / (1.0 - (-1.0_f64).exp());
         let suspicion = 5.0 * (hosts as f64).log10().max(1.0);
         println!(
@@ -304,7 +305,8 @@ fn measure_detection() {
     }
 }
 
-/// Measures the time until all others consider a host dead, after a power cut and after its agent was killed.
+/// Measures the time until all others consider a host dead, after a power cut and after its agent
+/// was killed.
 fn measure_power_cuts() {
     const RUNS: u64 = 100;
     println!("# seconds until a host is dead everywhere, {RUNS} runs each");
@@ -342,8 +344,8 @@ fn measure_power_cuts() {
     }
 }
 
-/// Counts the runs in which a live host of a small cluster is declared dead, and measures how long the cluster then
-/// stays incomplete after the end of the fault.
+/// Counts the runs in which a live host of a small cluster is declared dead, and measures how long
+/// the cluster then stays incomplete after the end of the fault.
 fn measure_small_clusters() {
     const RUNS: u64 = 100;
     const SIZES: [usize; 5] = [2, 3, 4, 5, 10];

@@ -1,8 +1,8 @@
 //! SWIM + Lifeguard cluster membership, wire-compatible with HashiCorp memberlist.
 //!
 //! [`wire`] turns bytes into messages and back, [`node`] is the protocol as a state machine without
-//! sockets or clock, `driver` (feature `driver`, on by default) runs it on tokio, and `sim` (feature
-//! `sim`) runs whole clusters of it on a virtual network.
+//! sockets or clock, `driver` (feature `driver`, on by default) runs it on tokio, and `sim`
+//! (feature `sim`) runs whole clusters of it on a virtual network.
 #![warn(missing_docs)]
 
 // Lets the unit tests share source files with the integration tests.

@@ -1,5 +1,5 @@
-//! A simulated host: the agent's cluster state machine on a simulated gossip node. This module replaces the other parts
-//! of an agent: discovery, health checks and the first join.
+//! A simulated host: the agent's cluster state machine on a simulated gossip node. This module
+//! replaces the other parts of an agent: discovery, health checks and the first join.
 
 use std::{cell::RefCell, net::SocketAddr, rc::Rc, sync::Arc, time::Instant};
 
@@ -88,8 +88,8 @@ pub(super) struct HostSettings {
 }
 
 impl SimulatedHost {
-    /// Creates a host that has been a member for long: `replica` contains all records already, including those of
-    /// `own`.
+    /// Creates a host that has been a member for long: `replica` contains all records already,
+    /// including those of `own`.
     pub(super) fn established(
         settings: HostSettings,
         replica: Replica,
@@ -122,7 +122,8 @@ impl SimulatedHost {
         self.core.snapshot()
     }
 
-    /// Returns `true` if the join is complete: the host has received the records of the others, and announces its own.
+    /// Returns `true` if the join is complete: the host has received the records of the others, and
+    /// announces its own.
     pub(super) fn has_joined(&self) -> bool {
         self.core.replica().has_joined()
     }

@@ -38,7 +38,8 @@ use self::{
     simulated_cluster::{ClusterSettings, SimulatedCluster},
 };
 
-/// Runs the simulation, draws it if requested, and returns the report: JSON, or text with or without colours.
+/// Runs the simulation, draws it if requested, and returns the report: JSON, or text with or
+/// without colours.
 ///
 /// # Errors
 /// If the plot cannot be written, or the gossip rejects a setting.

@@ -1,7 +1,8 @@
 //! The report as a self-contained SVG plot: how changes spread, and the traffic over time.
 //!
-//! It loads nothing from the network and contains no script, so it can be mailed, embedded in a page or committed. It
-//! follows the viewer's light or dark colour scheme. A report has no free text, so nothing needs to be escaped.
+//! It loads nothing from the network and contains no script, so it can be mailed, embedded in a
+//! page or committed. It follows the viewer's light or dark colour scheme. A report has no free
+//! text, so nothing needs to be escaped.
 
 mod axis;
 #[cfg(test)]
@@ -135,8 +136,8 @@ impl Canvas {
     }
 }
 
-/// Returns one rate of the samples over time. Neighbouring samples are merged to their largest value, so that at most
-/// `POINTS_MAX` remain and no peak is lost.
+/// Returns one rate of the samples over time. Neighbouring samples are merged to their largest
+/// value, so that at most `POINTS_MAX` remain and no peak is lost.
 fn peaks(samples: &[TrafficSample], rate: fn(&Load) -> f64) -> Vec<(f64, f64)> {
     let peak = |samples: &[TrafficSample]| {
         let rates = samples

@@ -8,8 +8,8 @@ use super::units;
 
 /// Shortest interval between two redraws, in wall clock time.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
-/// Return to the start of the line and disable wrapping: a line that is too long for the terminal is truncated instead
-/// of continued on the next one.
+/// Return to the start of the line and disable wrapping: a line that is too long for the terminal
+/// is truncated instead of continued on the next one.
 const LINE_START: &str = "\r\x1b[?7l";
 /// Clear the rest of a longer previous line, and enable wrapping again.
 const LINE_END: &str = "\x1b[K\x1b[?7h";
@@ -40,7 +40,8 @@ impl<W: io::Write> Progress<W> {
         }
     }
 
-    /// Reports that the run is in `phase` at the virtual time `at`, after the wall clock time `wall`.
+    /// Reports that the run is in `phase` at the virtual time `at`, after the wall clock time
+    /// `wall`.
     pub(super) fn update(&mut self, phase: &'static str, at: Duration, wall: Duration) {
         if phase != self.phase {
             (self.phase, self.phase_start) = (phase, (at, wall));
@@ -63,7 +64,8 @@ impl<W: io::Write> Progress<W> {
         }
     }
 
-    /// Estimates the remaining time from the speed of the current phase only: phases differ much in their load.
+    /// Estimates the remaining time from the speed of the current phase only: phases differ much in
+    /// their load.
     fn line(&self, at: Duration, wall: Duration) -> String {
         let done = units::seconds(at.as_secs_f64());
         let total = units::seconds(self.total.as_secs_f64());
@@ -91,7 +93,8 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Returns the output of a run with a fast phase and a slow one, which takes longer than expected.
+    /// Returns the output of a run with a fast phase and a slow one, which takes longer than
+    /// expected.
     fn output(is_terminal: bool) -> String {
         let mut out = Vec::new();
         let mut progress = Progress::new(&mut out, is_terminal, SECOND * 100);

@@ -1,8 +1,9 @@
 //! The result of a simulation as plain data: how fast changes spread, and the cost.
 //!
-//! The simulation does the measuring, except for the spread of changes: `SpreadRecorder` aggregates tens of millions of
-//! arrivals. The JSON form is part of the command's interface: fields are in the order of declaration, times are
-//! numbers with their unit in the field's name, and events that did not happen are null.
+//! The simulation does the measuring, except for the spread of changes: `SpreadRecorder` aggregates
+//! tens of millions of arrivals. The JSON form is part of the command's interface: fields are in
+//! the order of declaration, times are numbers with their unit in the field's name, and events that
+//! did not happen are null.
 
 mod spread;
 #[cfg(test)]
@@ -35,7 +36,8 @@ pub struct Report {
 }
 
 impl Report {
-    /// Returns the report as indented JSON, with a newline at the end. Equal reports give equal bytes.
+    /// Returns the report as indented JSON, with a newline at the end. Equal reports give equal
+    /// bytes.
     pub fn json(&self) -> String {
         let mut text = serde_json::to_string_pretty(self)
             .expect("invariant: plain structs with text keys always serialize");
@@ -99,19 +101,21 @@ pub struct Spread {
     pub heard: u64,
     /// Pairs in which the host did not receive the change.
     pub missing: u64,
-    /// Delay from a change to its arrival at a host, in milliseconds, over the pairs with an arrival; `None` if there
-    /// are none. All values but the maximum are rounded up by at most 0.1 ms (below 100 ms) or 1 %.
+    /// Delay from a change to its arrival at a host, in milliseconds, over the pairs with an
+    /// arrival; `None` if there are none. All values but the maximum are rounded up by at most
+    /// 0.1 ms (below 100 ms) or 1 %.
     pub quantiles_ms: Option<Quantiles>,
     /// Number of changes that reached every host.
     pub changes_everywhere: usize,
-    /// Delay from a change to its arrival at the last host, in milliseconds, over the changes that reached every host;
-    /// exact. `None` if there are none.
+    /// Delay from a change to its arrival at the last host, in milliseconds, over the changes that
+    /// reached every host; exact. `None` if there are none.
     pub everywhere_ms: Option<Quantiles>,
-    /// The change that took longest to reach half of the hosts; among equals, the one with the latest last arrival.
-    /// `None` if there were no changes.
+    /// The change that took longest to reach half of the hosts; among equals, the one with the
+    /// latest last arrival. `None` if there were no changes.
     pub slowest_change: Option<SlowestChange>,
-    /// Share of hosts that have received a change, by the time since the change; mean over all changes. Starts at a
-    /// share of 0, rises, and has a point at the first time with 50 %, 99 % and 99.9 %.
+    /// Share of hosts that have received a change, by the time since the change; mean over all
+    /// changes. Starts at a share of 0, rises, and has a point at the first time with 50 %, 99 %
+    /// and 99.9 %.
     pub curve: Vec<CurvePoint>,
 }
 
@@ -182,8 +186,8 @@ pub struct Load {
 }
 
 impl TrafficSample {
-    /// Returns the sample of a window of length `window` that ends at `at`, from the bytes that each host sent in it;
-    /// `None` without hosts or time. Reorders `bytes_by_host`.
+    /// Returns the sample of a window of length `window` that ends at `at`, from the bytes that
+    /// each host sent in it; `None` without hosts or time. Reorders `bytes_by_host`.
     pub fn from_window(at: Duration, window: Duration, bytes_by_host: &mut [u64]) -> Option<Self> {
         if window.is_zero() || bytes_by_host.is_empty() {
             return None;

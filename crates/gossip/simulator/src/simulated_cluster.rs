@@ -47,8 +47,8 @@ pub(super) struct SimulatedCluster {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ClusterSettings {
     pub(super) hosts: usize,
-    /// Number of hosts, the last ones, that have been partitioned from the others for an hour and still are; 0 for no
-    /// partition.
+    /// Number of hosts, the last ones, that have been partitioned from the others for an hour and
+    /// still are; 0 for no partition.
     pub(super) partitioned: usize,
     /// Services on each host.
     pub(super) services: usize,
@@ -57,8 +57,8 @@ pub(super) struct ClusterSettings {
 }
 
 impl SimulatedCluster {
-    /// Creates a cluster of hosts that have known each other and each other's services for long. `ahead_ns` returns the
-    /// error of each host's wall clock.
+    /// Creates a cluster of hosts that have known each other and each other's services for long.
+    /// `ahead_ns` returns the error of each host's wall clock.
     ///
     /// # Errors
     /// If the gossip rejects a setting.
@@ -85,7 +85,8 @@ impl SimulatedCluster {
             config.cluster_name = CLUSTER_NAME.to_owned();
             config.meta = meta.clone();
             config.lazy_push = Some(member_meta::is_agent);
-            // Compression does not affect which messages arrive, and takes most of the time in large clusters.
+            // Compression does not affect which messages arrive, and takes most of the time in
+            // large clusters.
             config.compression = false;
             network.add(config)?;
         }
@@ -167,8 +168,8 @@ impl SimulatedCluster {
             .filter_map(|(id, _)| Some((id, self.network.application(id)?)))
     }
 
-    /// Changes the services of a host. If `watched`, the new record of `instance` is expected to reach all running
-    /// hosts from now on.
+    /// Changes the services of a host. If `watched`, the new record of `instance` is expected to
+    /// reach all running hosts from now on.
     pub(super) fn change_services(
         &mut self,
         id: HostId,
@@ -193,8 +194,8 @@ impl SimulatedCluster {
         }
     }
 
-    /// Changes the result of a health check: alive, unhealthy, unknown, and alive again. With three states, a host that
-    /// missed one change still sees the next one as a change.
+    /// Changes the result of a health check: alive, unhealthy, unknown, and alive again. With three
+    /// states, a host that missed one change still sees the next one as a change.
     pub(super) fn change_health(&mut self, id: HostId, service: usize, watched: bool) {
         let instance = instance_id(id, service);
         self.change_services(id, &instance, watched, |own| {
@@ -221,7 +222,8 @@ impl SimulatedCluster {
             .map(|(_, host)| host.snapshot().members.size())
     }
 
-    /// Returns `true` if all running hosts have joined, and list exactly each other and the same live records.
+    /// Returns `true` if all running hosts have joined, and list exactly each other and the same
+    /// live records.
     pub(super) fn has_converged(&self) -> bool {
         let up = self.network.running().count();
         let mut roots = self

@@ -1,6 +1,6 @@
 //! Randomised tests: a small cluster goes through a time of random faults, then a quiet time, after
-//! which every host must list exactly the services that run. `STORY_SEEDS` sets the number of runs (see [`seeds`]),
-//! and `STORY_FIRST` (default 1) the first seed.
+//! which every host must list exactly the services that run. `STORY_SEEDS` sets the number of runs
+//! (see [`seeds`]), and `STORY_FIRST` (default 1) the first seed.
 
 mod detachment;
 mod locks_and_homes;

@@ -40,8 +40,8 @@ impl SpreadWatch {
         self.recorder.spread()
     }
 
-    /// Expects this record, just written by its own host, to reach each host whose entry in `awaited` is `true`.
-    /// Changes beyond the recorder's limit are not watched.
+    /// Expects this record, just written by its own host, to reach each host whose entry in
+    /// `awaited` is `true`. Changes beyond the recorder's limit are not watched.
     pub(super) fn expect(&mut self, record: &Service, awaited: Vec<bool>, at: Duration) {
         let Some(number) = self.recorder.record_change(at) else {
             return;

@@ -59,7 +59,8 @@ impl HostTraffic {
 }
 
 impl ClusterTraffic {
-    /// Asks all agents on behalf of the host of this snapshot. Hosts that cannot be asked are listed as missing.
+    /// Asks all agents on behalf of the host of this snapshot. Hosts that cannot be asked are
+    /// listed as missing.
     pub async fn summary(&self, snapshot: &Snapshot, question: TrafficQuery) -> TrafficSummary {
         let host = snapshot.hostname.to_string();
         let departed = snapshot.departed.clone();
@@ -122,7 +123,8 @@ impl ClusterTraffic {
     }
 }
 
-/// Returns why the calls of a former member are missing; `None` if it cannot have made any in the window.
+/// Returns why the calls of a former member are missing; `None` if it cannot have made any in the
+/// window.
 fn absence_reason(host: &DepartedHost, window_start: Timestamp) -> Option<&'static str> {
     match host.departure {
         _ if host.kind == Some(Kind::Foreign) => None,

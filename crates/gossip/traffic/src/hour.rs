@@ -123,7 +123,8 @@ impl TrafficHistory {
         self.slices.drain(..self.slices.len() - count);
     }
 
-    /// Returns the calls of the slices that lie mostly in the window, and of the newest one in any case.
+    /// Returns the calls of the slices that lie mostly in the window, and of the newest one in any
+    /// case.
     pub(crate) fn report(&self, question: &TrafficQuery) -> HostReport {
         let window = Duration::from_secs(question.window_seconds);
         let service = question.service.as_ref();
@@ -175,7 +176,8 @@ impl TrafficHistory {
     }
 }
 
-/// Returns the steps of the curve that a slice overlaps, each with the rate that one of its calls adds there.
+/// Returns the steps of the curve that a slice overlaps, each with the rate that one of its calls
+/// adds there.
 fn steps(age: Duration, length: Duration) -> impl Iterator<Item = (usize, f32)> {
     let ages = (0..).map(|number| CURVE_STEP * number);
     let steps = (0..CURVE_STEPS).rev().zip(ages);

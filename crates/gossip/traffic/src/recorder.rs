@@ -1,4 +1,5 @@
-//! The task that reads the calls of this host's data planes, names their callers, and keeps the last hour.
+//! The task that reads the calls of this host's data planes, names their callers, and keeps the
+//! last hour.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,5 @@
-//! Sum of the reports of all hosts. Pure. The types are those of `/api/v2/traffic`: keys are added, never changed.
+//! Sum of the reports of all hosts. Pure. The types are those of `/api/v2/traffic`: keys are added,
+//! never changed.
 
 use std::{
     collections::{BTreeMap, HashMap},

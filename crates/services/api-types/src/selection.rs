@@ -34,8 +34,8 @@ pub fn by_id<'a>(id: &str, instances: &'a [Instance]) -> Vec<&'a Instance> {
     if exact.is_empty() { longer } else { exact }
 }
 
-/// Returns the instances of the service with this name. Instances that are gone are returned only if there are no
-/// others.
+/// Returns the instances of the service with this name. Instances that are gone are returned only
+/// if there are no others.
 pub fn by_name<'a>(name: &str, instances: &'a [Instance]) -> Vec<&'a Instance> {
     let named = instances.iter().filter(|instance| instance.name == name);
     let (gone, existing): (Vec<_>, _) = named.partition(|instance| instance.is_gone());

@@ -133,7 +133,8 @@ impl CallerIndex {
         leases.any(|lease| lease.until.is_none() && lease.container == id)
     }
 
-    /// Removes the leases that ended long ago, and the oldest ones beyond the limit. Returns whether there were any.
+    /// Removes the leases that ended long ago, and the oldest ones beyond the limit. Returns
+    /// whether there were any.
     fn expire(&mut self, now: SystemTime) -> bool {
         let leases = self.leases.values().flatten();
         let mut ends: Vec<SystemTime> = leases.filter_map(|lease| lease.until).collect();

@@ -70,6 +70,7 @@ pub struct TroubleshootingHints {
     pub is_new: bool,
     /// Whether its source reports a restart loop, which explains any failure of its check.
     pub is_restarting: bool,
-    /// Whether its source reports ports that this host cannot reach, which explains a check that cannot run.
+    /// Whether its source reports ports that this host cannot reach, which explains a check that
+    /// cannot run.
     pub is_unreachable: bool,
 }

@@ -96,7 +96,8 @@ pub struct Instance {
     pub listener: Option<String>,
     /// Public TCP ports of a container, in order of the container port; empty for other instances.
     pub bindings: Vec<Binding>,
-    /// TCP ports inside a container, published or only exposed; empty for other instances, and for a worker that uses none.
+    /// TCP ports inside a container, published or only exposed; empty for other instances, and for
+    /// a worker that uses none.
     pub container_ports: BTreeSet<u16>,
     /// The listening TCP sockets of a project's container, if the agent can see them.
     pub sockets: Vec<SocketAddr>,
@@ -154,7 +155,8 @@ impl Instance {
         names.cloned().chain(targets).collect()
     }
 
-    /// This instance with its DNS names in place of their addresses; `None` if no name was resolved.
+    /// This instance with its DNS names in place of their addresses; `None` if no name was
+    /// resolved.
     pub fn as_written(&self) -> Option<Self> {
         self.written_ports.is_some().then(|| {
             let mut written = self.clone();
@@ -256,8 +258,8 @@ impl fmt::Debug for CheckSpec {
     }
 }
 
-/// Header fields of a check's request: values by name. They may hold credentials, so only the names can be
-/// printed.
+/// Header fields of a check's request: values by name. They may hold credentials, so only the names
+/// can be printed.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct CheckHeaders(pub BTreeMap<String, String>);
 
@@ -355,7 +357,8 @@ pub struct Settings {
     pub has_gossip_key: bool,
     /// Receives the status of the sources.
     pub status_tx: watch::Sender<Sources>,
-    /// Receives the ports that containers of this host publish, and the namespaces of isolated ones.
+    /// Receives the ports that containers of this host publish, and the namespaces of isolated
+    /// ones.
     pub host_tx: watch::Sender<LocalHost>,
     /// Receives the jobs of Compose projects.
     pub jobs_tx: watch::Sender<docker::jobs::Jobs>,

@@ -1,9 +1,10 @@
 //! Services from a static file: databases on this host, and machines without a sidecar.
 //!
-//! The file is read as a whole or not at all: while it is missing or invalid, its last valid content stays in effect.
-//! It is polled every second, which works where notifications do not: bind mounts, symlink swaps, overlays. A reload
-//! reads it at once. `schema` has the JSON's shape; its names and defaults are Go Sidecar's, except that an absent type
-//! means `tcp`, an absent mode `http`, and that identities are stable.
+//! The file is read as a whole or not at all: while it is missing or invalid, its last valid
+//! content stays in effect. It is polled every second, which works where notifications do not: bind
+//! mounts, symlink swaps, overlays. A reload reads it at once. `schema` has the JSON's shape; its
+//! names and defaults are Go Sidecar's, except that an absent type means `tcp`, an absent mode
+//! `http`, and that identities are stable.
 
 mod dns_name;
 mod dns_names;
@@ -58,7 +59,8 @@ pub struct StaticConfig {
     pub advertise_ip: IpAddr,
 }
 
-/// Reason why the file cannot be used. Its last valid content stays in effect; the file is read again when it changes.
+/// Reason why the file cannot be used. Its last valid content stays in effect; the file is read
+/// again when it changes.
 #[derive(Debug, thiserror::Error)]
 pub enum StaticError {
     /// There is no such file.
@@ -268,9 +270,10 @@ pub fn is_static_record(record: &Service) -> bool {
     record.id == stable_id(record)
 }
 
-/// The ID of a record: the same after every restart, and when other entries come and go. 12 hex digits: FNV-1a (64 bits,
-/// folded to 48) over host, name, image, ports and eight zero bytes, each text followed by a byte that no text contains.
-/// Peers see the ID: changing the algorithm renames every static service of a cluster.
+/// The ID of a record: the same after every restart, and when other entries come and go. 12 hex
+/// digits: FNV-1a (64 bits, folded to 48) over host, name, image, ports and eight zero bytes, each
+/// text followed by a byte that no text contains. Peers see the ID: changing the algorithm renames
+/// every static service of a cluster.
 fn stable_id(service: &Service) -> String {
     let mut bytes = Vec::new();
     let mut add = |part: &[u8]| bytes.extend_from_slice(part);
@@ -312,8 +315,9 @@ pub async fn read(config: &StaticConfig) -> Result<StaticServices, StaticError> 
     parse(&text.map_err(fail)?, config, SystemTime::now().into())
 }
 
-/// Follows the file until `shutdown`, or until the receiver of `events_tx` is closed. Reads it again whenever `reload_rx`
-/// changes, even if the file seems unchanged; publishes its status to `sources_tx`.
+/// Follows the file until `shutdown`, or until the receiver of `events_tx` is closed. Reads it
+/// again whenever `reload_rx` changes, even if the file seems unchanged; publishes its status to
+/// `sources_tx`.
 pub async fn run(
     config: StaticConfig,
     names: DnsNames,
@@ -372,8 +376,8 @@ impl StaticFileWatcher {
         }
     }
 
-    /// Announces new addresses until the file changes. Returns whether a reload was the cause. An error means that the receiver
-    /// is closed.
+    /// Announces new addresses until the file changes. Returns whether a reload was the cause. An
+    /// error means that the receiver is closed.
     async fn follow_names_until_edit(&mut self, watcher: &mut FileWatcher) -> Result<bool, ()> {
         let mut edit = std::pin::pin!(watcher.changed());
         loop {

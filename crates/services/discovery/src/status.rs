@@ -1,6 +1,7 @@
 //! The status of the discovery sources, and diagnostics about their containers, pods and files.
 //!
-//! The sources write it; the API, the metrics and `sidecar explain` read it. No decision depends on it.
+//! The sources write it; the API, the metrics and `sidecar explain` read it. No decision depends on
+//! it.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},

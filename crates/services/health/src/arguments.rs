@@ -48,8 +48,8 @@ impl fmt::Display for PortCall {
 /// `{{ host }}` is `advertise_ip`, `{{ container }}` the record's host name, `{{ tcp N }}` and
 /// `{{ udp N }}` the real port behind service port N, or -1; the dot is the record.
 ///
-/// Both `host` and `container` are the address of the private ports if the template names only such ports, or if the
-/// instance has no others.
+/// Both `host` and `container` are the address of the private ports if the template names only such
+/// ports, or if the instance has no others.
 pub(super) fn evaluate(
     source: &str,
     service: &Service,
@@ -74,7 +74,8 @@ pub(super) fn evaluate(
     }
 }
 
-/// Executes a template with these values of `host` and `container`. Also returns the ports that it names.
+/// Executes a template with these values of `host` and `container`. Also returns the ports that it
+/// names.
 fn execute<'a>(
     source: &str,
     service: &'a Service,

@@ -294,7 +294,8 @@ impl Check {
     }
 }
 
-/// Notice for a published port that accepts connections, although the container itself cannot be reached.
+/// Notice for a published port that accepts connections, although the container itself cannot be
+/// reached.
 pub(super) fn unreachable_container_notice(reason: &str) -> Diagnostic {
     Diagnostic::new(format!(
         "the health check cannot connect to the container itself: {reason}; a published port may accept connections \
@@ -356,7 +357,8 @@ pub fn check_diagnostics(
 
 /// Makes the check plan of an instance.
 pub(super) fn plan(instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
-    // The `Host` header and TLS need the DNS name of a static service. The dialer maps it to the announced address.
+    // The `Host` header and TLS need the DNS name of a static service. The dialer maps it to the
+    // announced address.
     let written = instance.as_written();
     let instance = written.as_ref().unwrap_or(instance);
     let mut plan = CheckPlan {

@@ -1,8 +1,8 @@
-//! Health-check engine: receives events of the sources, runs a task per instance, and sends updates to
-//! the writer of the catalog.
+//! Health-check engine: receives events of the sources, runs a task per instance, and sends updates
+//! to the writer of the catalog.
 //!
-//! Only the engine decides and publishes the status of an instance; a task only repeats its check and
-//! reports each outcome. So a slow check delays no other one. An outcome that arrives after its
+//! Only the engine decides and publishes the status of an instance; a task only repeats its check
+//! and reports each outcome. So a slow check delays no other one. An outcome that arrives after its
 //! instance changed is recognised by its generation and dropped.
 
 mod evidence;
@@ -72,8 +72,8 @@ struct MonitoredInstance {
     generation: u64,
     last: Option<CheckEvidence>,
     findings: Findings,
-    /// Dropping it aborts the task and everything that it has started. `None` while there is nothing to
-    /// check.
+    /// Dropping it aborts the task and everything that it has started. `None` while there is
+    /// nothing to check.
     task: Option<AbortOnDropHandle<()>>,
 }
 
@@ -111,7 +111,8 @@ struct HealthChecker<P> {
     updates_tx: mpsc::Sender<LocalUpdate>,
 }
 
-/// Runs until `shutdown`, or until the receiver of updates is closed. When it returns, no check runs.
+/// Runs until `shutdown`, or until the receiver of updates is closed. When it returns, no check
+/// runs.
 pub(super) async fn run(
     config: HealthConfig,
     probe: impl Probe,
@@ -313,7 +314,8 @@ impl<P: Probe> HealthChecker<P> {
                     .insert(outcome.id.clone(), monitored.status());
             });
         }
-        // The agent's own lack of descriptors says nothing about the instance, so the result does not count.
+        // The agent's own lack of descriptors says nothing about the instance, so the result does
+        // not count.
         if let Err(reason) = &outcome.result
             && reason.is_fd_shortage()
         {
@@ -454,7 +456,8 @@ pub fn preview(config: &HealthConfig, instance: &Instance) -> CheckStatus {
     monitored.status()
 }
 
-/// Updates [`LocalHost::failing_targets`], by which the static source tries another address of a DNS name.
+/// Updates [`LocalHost::failing_targets`], by which the static source tries another address of a
+/// DNS name.
 fn set_failing(host_tx: &watch::Sender<LocalHost>, id: &str, failed: Option<&Service>) {
     let addresses = failed
         .map(|service| Vec::from_iter(service.port_list().iter().filter_map(Service::address_of)));

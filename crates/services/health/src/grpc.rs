@@ -1,8 +1,9 @@
 //! Client for `grpc.health.v1.Health/Check`, with a new connection for each call.
 //!
-//! Not a general gRPC client: the check is one unary call with two messages of one field each, so this
-//! module encodes and decodes the few bytes of gRPC and protobuf itself. HTTP/2 is hyper's. Sources:
-//! the gRPC health checking protocol (`grpc/health/v1/health.proto`) and "gRPC over HTTP2".
+//! Not a general gRPC client: the check is one unary call with two messages of one field each, so
+//! this module encodes and decodes the few bytes of gRPC and protobuf itself. HTTP/2 is hyper's.
+//! Sources: the gRPC health checking protocol (`grpc/health/v1/health.proto`) and "gRPC over
+//! HTTP2".
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http_body_util::{BodyExt as _, Full};

@@ -1,13 +1,13 @@
 //! Health checks for discovered instances.
 //!
-//! `inventory` merges the events of the sources, and `check` (with `arguments` and `policy`) turns the
-//! owner's settings into a plan. One task per instance runs it (`probe`, with `grpc`, `tcp` and
-//! `sys::subprocess::command`) when it is due (`schedule`). `trial` keeps the default check from ports that do not
-//! speak HTTP, and `listening` finds out why a container refuses connections. `flap_damping` derives the
-//! status from the results, and `engine` sends changes to the catalog's writer.
-//! On a host behind NAT, `nat` finds the way to each port, for checks and routes.
-//! `named_ports` tests which ports of a service of a project are open.
-//! Draining, and the cluster's use of a status, are not decided here.
+//! `inventory` merges the events of the sources, and `check` (with `arguments` and `policy`) turns
+//! the owner's settings into a plan. One task per instance runs it (`probe`, with `grpc`, `tcp` and
+//! `sys::subprocess::command`) when it is due (`schedule`). `trial` keeps the default check from
+//! ports that do not speak HTTP, and `listening` finds out why a container refuses connections.
+//! `flap_damping` derives the status from the results, and `engine` sends changes to the catalog's
+//! writer. On a host behind NAT, `nat` finds the way to each port, for checks and routes.
+//! `named_ports` tests which ports of a service of a project are open. Draining, and the cluster's
+//! use of a status, are not decided here.
 
 mod address_loss;
 mod arguments;
@@ -44,8 +44,8 @@ use sys::subprocess::reaper::ProcessReaper;
 pub enum LocalUpdate {
     /// An instance is new or changed, or has a new check result.
     Present {
-        /// The instance; its status is the result of its checks (`Unknown` before the first result), its
-        /// `updated` is meaningless.
+        /// The instance; its status is the result of its checks (`Unknown` before the first
+        /// result), its `updated` is meaningless.
         service: Service,
         /// Whether the checks have decided the instance's status since it was discovered. One
         /// result is enough unless the user configured more. Until then, the writer keeps the last
@@ -69,8 +69,8 @@ pub enum LocalUpdate {
         /// Its [`Service::id`].
         id: String,
     },
-    /// A source finished its first complete listing: other records of this host in the cluster are left
-    /// over from a previous run.
+    /// A source finished its first complete listing: other records of this host in the cluster are
+    /// left over from a previous run.
     Listed(SourceName),
 }
 
@@ -81,8 +81,8 @@ pub struct HealthConfig {
     pub advertise_rx: watch::Receiver<IpAddr>,
     /// The address at which the proxy serves all services. A check should not target it.
     pub bind_ip: IpAddr,
-    /// Path of the default check, for instances without a check of their own; Go Sidecar's is `/version`.
-    /// Empty means `/`.
+    /// Path of the default check, for instances without a check of their own; Go Sidecar's is
+    /// `/version`. Empty means `/`.
     pub default_endpoint: String,
     /// Default interval between checks; 3 s in Go Sidecar. New instances that are not healthy yet
     /// are checked more often. A shorter interval detects failures sooner, at the cost of more
@@ -101,7 +101,8 @@ pub struct HealthConfig {
     pub withdrawal: CancellationToken,
 }
 
-/// Checks the instances of `sources` until `shutdown`, or until the receiver of `updates` is closed.
+/// Checks the instances of `sources` until `shutdown`, or until the receiver of `updates` is
+/// closed.
 ///
 /// An instance is announced unchecked as soon as it is discovered, and again whenever its record or
 /// its status changes. When this returns, no check or check process is running.

@@ -153,7 +153,8 @@ impl ExaminedContainer {
     }
 }
 
-/// The port inside the container. The address of a binding does not matter: it may be one that other hosts cannot use.
+/// The port inside the container. The address of a binding does not matter: it may be one that
+/// other hosts cannot use.
 fn container_port(instance: &Instance, port: &Port) -> u16 {
     let mut bindings = instance.bindings.iter();
     match bindings.find(|binding| binding.port == port.port) {
@@ -215,7 +216,8 @@ fn evaluate_endpoint(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortStat
     })
 }
 
-/// The likely fault of a container that refuses connections, and whose processes the agent does not see.
+/// The likely fault of a container that refuses connections, and whose processes the agent does not
+/// see.
 fn guessed_fault(endpoint: SocketAddr) -> ListenFault {
     ListenFault {
         cause: "if its program has started, it probably listens on 127.0.0.1, which is reachable only inside the container"

@@ -21,7 +21,8 @@ use sys::subprocess::{
 /// The result of a check that passed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct ProbeSuccess {
-    /// Short description. Every reader of the API sees it, so it quotes neither arguments nor output.
+    /// Short description. Every reader of the API sees it, so it quotes neither arguments nor
+    /// output.
     pub(super) summary: String,
     /// Beginning of the output.
     pub(super) output: String,
@@ -134,7 +135,8 @@ impl ProbeFailure {
         }
     }
 
-    /// Whether the check could not run because this host lacks file descriptors. It says nothing about the instance.
+    /// Whether the check could not run because this host lacks file descriptors. It says nothing
+    /// about the instance.
     pub(super) fn is_fd_shortage(&self) -> bool {
         is_caused_by_exhaustion(self)
     }

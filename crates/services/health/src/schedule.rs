@@ -3,8 +3,9 @@
 //! A new instance is checked often until it works, because its users wait for the first success.
 //! Once it works, or after it has failed for long, it is checked at a steady interval.
 //!
-//! The first retries come after 50 ms, 100 ms and so on. Steady checks of different instances are spread over the
-//! interval. Groups would save wake-ups, but overflow the listen queue of a small server that several instances share.
+//! The first retries come after 50 ms, 100 ms and so on. Steady checks of different instances are
+//! spread over the interval. Groups would save wake-ups, but overflow the listen queue of a small
+//! server that several instances share.
 
 use std::time::Duration;
 

@@ -25,13 +25,15 @@ pub struct Balancing {
     pub standby: Vec<Endpoint>,
 }
 
-/// Identity of an instance in cookies and hashes: the same on all hosts and in all versions, and unrelated to its address.
+/// Identity of an instance in cookies and hashes: the same on all hosts and in all versions, and
+/// unrelated to its address.
 pub fn instance_token(hostname: &str, id: &str) -> u64 {
     xxh3_64(format!("{hostname}\0{id}").as_bytes()).max(1)
 }
 
 impl Balancing {
-    /// Returns the settings of a service with these instances; `None` if none has one of the labels.
+    /// Returns the settings of a service with these instances; `None` if none has one of the
+    /// labels.
     pub(super) fn from_instances<'a>(
         instances: impl Iterator<Item = &'a Service> + Clone,
     ) -> Option<Self> {

@@ -1,7 +1,8 @@
 //! A copy-on-write map from ports to shared values, optimised for successive versions.
 //!
-//! A copy shares all pages, and a change copies one. So the cost of a new version, and of finding its differences,
-//! depends little on the number of ports: with 10,000 ports, a `BTreeMap` copies 10,000 entries for each change.
+//! A copy shares all pages, and a change copies one. So the cost of a new version, and of finding
+//! its differences, depends little on the number of ports: with 10,000 ports, a `BTreeMap` copies
+//! 10,000 entries for each change.
 
 use std::{
     collections::{BTreeMap, btree_map},
@@ -89,8 +90,8 @@ impl<T> PortMap<T> {
 }
 
 impl<T: Eq> PortMap<T> {
-    /// Differences from an older version: the new value, or `None` for a removed port. Parts that both share are not
-    /// compared in depth.
+    /// Differences from an older version: the new value, or `None` for a removed port. Parts that
+    /// both share are not compared in depth.
     pub fn changes_since<'a>(&'a self, older: &'a Self) -> Vec<(u16, Option<&'a Arc<T>>)> {
         let mut changes = Vec::new();
         let pages = merge_join_by(older.pages.iter(), self.pages.iter(), |a, b| a.0.cmp(b.0));

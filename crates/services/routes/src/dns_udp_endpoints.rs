@@ -11,8 +11,9 @@ use super::{
     instance_address::{is_host_address, is_loopback},
 };
 
-/// Returns the UDP ports of alive instances, ordered and by service, each with its ServicePort or 0. With
-/// `is_loopback_shared`, all hosts share one loopback interface. Second copies among the `excluded` are left out.
+/// Returns the UDP ports of alive instances, ordered and by service, each with its ServicePort
+/// or 0. With `is_loopback_shared`, all hosts share one loopback interface. Second copies among the
+/// `excluded` are left out.
 pub fn udp_endpoints(
     snapshot: &Snapshot,
     excluded: &[Exclusion],

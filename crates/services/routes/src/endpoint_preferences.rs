@@ -108,7 +108,8 @@ impl EndpointPreferences {
     }
 }
 
-/// Removes and returns the endpoints on hosts to which this one cannot connect, unless there are no others.
+/// Removes and returns the endpoints on hosts to which this one cannot connect, unless there are no
+/// others.
 fn take_unreachable(route: &mut Route, host: &LocalHost) -> Vec<Endpoint> {
     let hosts = &host.unreachable;
     let mut endpoints = route.endpoints.iter();

@@ -12,7 +12,8 @@ use super::{
     offered_ports::ServiceInstances,
 };
 
-/// Returns the ports of all services that one of the guests of `host` may use, by tag. `hostname` is that of `host`.
+/// Returns the ports of all services that one of the guests of `host` may use, by tag. `hostname`
+/// is that of `host`.
 pub(super) fn guest_targets(
     services: &BTreeMap<String, ServiceInstances>,
     host: &LocalHost,

@@ -40,8 +40,8 @@ pub fn announced_address(service: &Service, protocol: Protocol, way: SocketAddr)
     ip.map_or(way, |ip| SocketAddr::new(ip, way.port()))
 }
 
-/// Rejects addresses that do not name a single host. To a connecting socket, `0.0.0.0` and `::` in a record
-/// mean *this* host; no host accepts TCP connections on a multicast or broadcast address.
+/// Rejects addresses that do not name a single host. To a connecting socket, `0.0.0.0` and `::` in
+/// a record mean *this* host; no host accepts TCP connections on a multicast or broadcast address.
 pub(super) fn is_host_address(ip: &IpAddr) -> bool {
     let broadcast = matches!(ip, IpAddr::V4(ip) if ip.is_broadcast());
     !(ip.is_unspecified() || ip.is_multicast() || broadcast)

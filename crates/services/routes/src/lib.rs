@@ -1,18 +1,19 @@
-//! Routes from ServicePorts to endpoints. This crate alone decides ports, modes and collisions; every data
-//! plane applies its result.
+//! Routes from ServicePorts to endpoints. This crate alone decides ports, modes and collisions;
+//! every data plane applies its result.
 //!
 //! The decisions, in this order:
-//! 1. Every instance that is not gone counts, regardless of its health. Each of its ports with a ServicePort
-//!    is a claim, separately for TCP and UDP. Tombstones and the instances of a dead host are gone, unless that is only
-//!    [silent](catalog::SilentHost).
-//! 2. A claim that cannot receive traffic (no address, no real port, an unknown mode) is left out. It neither
-//!    owns a port nor sets a mode: otherwise it would block other services.
-//! 3. The mode of a service is that of its strongest claim ([`port_ownership`]); instances with another mode are left out. UDP
-//!    ports have no mode.
-//! 4. A ServicePort belongs to the service of its strongest claim. If all claims wait, it has no owner and no route.
-//! 5. The endpoints are the alive instances of the owner. A port without endpoints is vacant: in http and ws
-//!    mode it has a route without endpoints, which data planes answer with 503; in tcp mode it has no route.
-//!    Instances of silent hosts are endpoints only if there are no others.
+//! 1. Every instance that is not gone counts, regardless of its health. Each of its ports with a
+//!    ServicePort is a claim, separately for TCP and UDP. Tombstones and the instances of a dead
+//!    host are gone, unless that is only [silent](catalog::SilentHost).
+//! 2. A claim that cannot receive traffic (no address, no real port, an unknown mode) is left out.
+//!    It neither owns a port nor sets a mode: otherwise it would block other services.
+//! 3. The mode of a service is that of its strongest claim ([`port_ownership`]); instances with
+//!    another mode are left out. UDP ports have no mode.
+//! 4. A ServicePort belongs to the service of its strongest claim. If all claims wait, it has no
+//!    owner and no route.
+//! 5. The endpoints are the alive instances of the owner. A port without endpoints is vacant: in
+//!    http and ws mode it has a route without endpoints, which data planes answer with 503; in tcp
+//!    mode it has no route. Instances of silent hosts are endpoints only if there are no others.
 //!
 //! The result depends neither on refresh timestamps nor on the order of arrival, so every host
 //! derives the same routes from the same records, with these exceptions. A claim at a host-local
@@ -81,7 +82,8 @@ use serde::{Deserialize, Serialize};
 /// Input of the data planes, derived from one snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Routes {
-    /// Routes of TCP ports by ServicePort, including the vacant ones. Consecutive `Routes` share unchanged entries.
+    /// Routes of TCP ports by ServicePort, including the vacant ones. Consecutive `Routes` share
+    /// unchanged entries.
     pub by_port: PortMap<Route>,
     /// Routes of UDP ports by ServicePort. Their mode is `tcp`, since datagrams pass unchanged.
     pub udp: PortMap<Route>,
@@ -92,10 +94,11 @@ pub struct Routes {
     /// For services with `OnUnhealthy=close`, the tokens of the instances that may keep their
     /// connections. Stored outside the routes, since connections outlive routes.
     pub retained_instances: Arc<BTreeSet<u64>>,
-    /// Former addresses of the instances in `retained_instances`, with their tokens. Connections to these
-    /// addresses must be closed.
+    /// Former addresses of the instances in `retained_instances`, with their tokens. Connections to
+    /// these addresses must be closed.
     pub former_addresses: Arc<BTreeSet<(u64, IpAddr)>>,
-    /// A [`Route::home_token`] for each recorded home. Connections to a home last as long as its token, whatever its health.
+    /// A [`Route::home_token`] for each recorded home. Connections to a home last as long as its
+    /// token, whatever its health.
     pub homes: Arc<BTreeSet<u64>>,
     /// Vacant ports in tcp mode, which have no route. Their clients must be refused explicitly,
     /// since a process on this host may listen on the same port number.
@@ -103,11 +106,11 @@ pub struct Routes {
     /// The routes that TCP ports will have once traffic has fully ramped back up to their nearby
     /// instances.
     pub after_ramp_up: PortMap<Route>,
-    /// Instances that are not routed although they offer a ServicePort, with the reason: alive ones, and others whose port
-    /// or mode belongs to other instances. Sorted.
+    /// Instances that are not routed although they offer a ServicePort, with the reason: alive
+    /// ones, and others whose port or mode belongs to other instances. Sorted.
     pub excluded: Vec<Exclusion>,
-    /// Address of this host in the cluster, if known. Instances receive it as the client address of local
-    /// clients.
+    /// Address of this host in the cluster, if known. Instances receive it as the client address of
+    /// local clients.
     pub host: Option<IpAddr>,
     /// Keys and targets of tunnels.
     pub tunnels: Arc<Tunnels>,
@@ -126,17 +129,19 @@ pub struct Route {
     pub service: String,
     /// Proxy mode of the port.
     pub mode: ProxyMode,
-    /// Alive instances, ordered by host, ID and address, without duplicates. In tcp mode never empty.
+    /// Alive instances, ordered by host, ID and address, without duplicates. In tcp mode never
+    /// empty.
     pub endpoints: Vec<Endpoint>,
     /// Alive instances that only get requests when no endpoint responds, because the endpoints are
     /// nearer or this host cannot connect to these instances' hosts.
     pub reserve: Vec<Endpoint>,
-    /// Instances of [silent hosts](catalog::SilentHost) for which clients wait. They are also the endpoints if the route has no
-    /// others; otherwise only their sticky sessions wait.
+    /// Instances of [silent hosts](catalog::SilentHost) for which clients wait. They are also the
+    /// endpoints if the route has no others; otherwise only their sticky sessions wait.
     pub silent: Vec<Endpoint>,
     /// Which proxy on this host serves the port, and how clients reach that proxy.
     pub placement: PortPlacement,
-    /// Whether an instance has a private port or needs a tunnel, healthy or not. Only the built-in proxy serves such routes.
+    /// Whether an instance has a private port or needs a tunnel, healthy or not. Only the built-in
+    /// proxy serves such routes.
     pub is_private: bool,
     /// Present if an instance has `Sticky`, `SidecarBackup` or `OnUnhealthy`.
     pub balancing: Option<Box<Balancing>>,
@@ -155,7 +160,8 @@ impl Route {
         self.endpoints.is_empty()
     }
 
-    /// Returns the route with only the wanted instances. The reserve takes the place of the endpoints if none is left.
+    /// Returns the route with only the wanted instances. The reserve takes the place of the
+    /// endpoints if none is left.
     #[must_use]
     pub fn filtered(&self, is_wanted: impl Fn(&Endpoint) -> bool) -> Self {
         let mut route = self.clone();
@@ -198,7 +204,8 @@ pub struct Endpoint {
     pub hostname: String,
     /// ID of the instance.
     pub id: String,
-    /// Address to which this host connects: that of the instance for this port, or that of a tunnel.
+    /// Address to which this host connects: that of the instance for this port, or that of a
+    /// tunnel.
     pub address: SocketAddr,
     /// The instance behind the tunnel, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -369,7 +376,8 @@ impl Routes {
         }
     }
 
-    /// Adds a port to [`Self::vacant`], or removes it. Consecutive routes share that map until it changes.
+    /// Adds a port to [`Self::vacant`], or removes it. Consecutive routes share that map until it
+    /// changes.
     fn set_vacancy(&mut self, port: PortKey, placement: Option<PortPlacement>) {
         if self.vacant.get(&port) == placement.as_ref() {
             return;
@@ -405,7 +413,8 @@ impl Routes {
         }
     }
 
-    /// Returns the routes without the endpoints behind tunnels, for a proxy that would send its clients' data to gossip ports.
+    /// Returns the routes without the endpoints behind tunnels, for a proxy that would send its
+    /// clients' data to gossip ports.
     #[must_use]
     pub fn without_tunnels(&self) -> Self {
         let mut routes = self.clone();
@@ -440,13 +449,15 @@ impl Routes {
         wanted.map(|(port, route)| (*port, route.clone())).collect()
     }
 
-    /// Returns whether a proxy has nothing to serve: no port, no project, and no tunnel of other hosts.
+    /// Returns whether a proxy has nothing to serve: no port, no project, and no tunnel of other
+    /// hosts.
     pub fn is_empty(&self) -> bool {
         let has_ports = !(self.by_port.is_empty() && self.udp.is_empty() && self.vacant.is_empty());
         !has_ports && self.named.is_empty() && !self.tunnels.is_expected
     }
 
-    /// Derives the routes of a snapshot. Pure: the same snapshot gives the same routes on every host.
+    /// Derives the routes of a snapshot. Pure: the same snapshot gives the same routes on every
+    /// host.
     pub fn from_snapshot(snapshot: &Snapshot) -> Self {
         let mut router = Router::default();
         router.follow(snapshot);

@@ -6,12 +6,12 @@
 //! An instance's even share is what it would get if all hosts sent equally many requests, spread
 //! over all instances by weight. So the preference weakens when few nearby instances are healthy,
 //! and no host needs to know another's load: each computes what all hosts send, in widening
-//! [locality tiers](LocalityTiers) (host, zone, region, cluster). The instances in a tier first serve
-//! that tier's hosts, as far as the narrower tiers have left requests and capacity. Instances that
-//! get no requests are the reserve, which a data plane uses when no other instance responds.
+//! [locality tiers](LocalityTiers) (host, zone, region, cluster). The instances in a tier first
+//! serve that tier's hosts, as far as the narrower tiers have left requests and capacity. Instances
+//! that get no requests are the reserve, which a data plane uses when no other instance responds.
 //!
-//! When nearby instances come back, their share ramps up over [`RAMP_UP_TIME`]. When they leave, the
-//! change is immediate.
+//! When nearby instances come back, their share ramps up over [`RAMP_UP_TIME`]. When they leave,
+//! the change is immediate.
 
 use std::{
     collections::BTreeMap,

@@ -1,7 +1,8 @@
 //! Instances that are published only at a loopback address, such as a cache on each host.
 //!
-//! Such an instance is meant for its own host. While it is in the route, those of other hosts are the reserve; a host without
-//! one reaches them through tunnels. Instances with other addresses keep their share.
+//! Such an instance is meant for its own host. While it is in the route, those of other hosts are
+//! the reserve; a host without one reaches them through tunnels. Instances with other addresses
+//! keep their share.
 
 use catalog::{ClaimState, LocalityPolicy, Port};
 

@@ -87,9 +87,11 @@ fn blocked_callers_problem(name: &str) -> Problem {
         .fix("start it on its host, or place it on a host and deploy again")
 }
 
-/// Whether the service `other` may be the service `name`, in the same Compose file under another project's name.
+/// Whether the service `other` may be the service `name`, in the same Compose file under another
+/// project's name.
 ///
-/// Both are `PROJECT/SERVICE`. `services` are those of this project, and `announced` those that the other one announces.
+/// Both are `PROJECT/SERVICE`. `services` are those of this project, and `announced` those that the
+/// other one announces.
 pub fn is_counterpart<'a>(
     name: &str,
     services: &BTreeSet<String>,
@@ -103,8 +105,9 @@ pub fn is_counterpart<'a>(
         && announced.all(|service| services.contains(service))
 }
 
-/// The warning for a service that no host runs, while `host` runs its [counterpart](is_counterpart). The two may also be
-/// staging and production, which only the operator knows.
+/// The warning for a service that no host runs, while `host` runs its
+/// [counterpart](is_counterpart). The two may also be staging and production, which only the
+/// operator knows.
 pub fn other_project_problem(name: &str, other: &str, host: &str) -> Problem {
     let [project, other_project] =
         [name, other].map(|name| name.rsplit_once('/').map_or(name, |(project, _)| project));

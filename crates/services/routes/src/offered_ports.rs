@@ -1,4 +1,5 @@
-//! The ports that the instances of one service offer, and the decisions that depend on this service alone.
+//! The ports that the instances of one service offer, and the decisions that depend on this service
+//! alone.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -74,8 +75,8 @@ impl ServiceInstances {
         offers.filter(|offer| self.home_if_second_copy(&offer.service).is_none())
     }
 
-    /// Returns the records behind [`Self::routable_offers`], including instances that this host cannot
-    /// reach.
+    /// Returns the records behind [`Self::routable_offers`], including instances that this host
+    /// cannot reach.
     fn records(&self) -> impl Iterator<Item = &Service> + Clone {
         self.routable_offers().map(|offer| &*offer.service)
     }
@@ -141,7 +142,8 @@ impl ServiceInstances {
         route
     }
 
-    /// Takes the instances of silent hosts out of a route that has others, and lists those for which clients wait.
+    /// Takes the instances of silent hosts out of a route that has others, and lists those for
+    /// which clients wait.
     fn separate_silent_instances(&self, route: &mut Route) {
         let mut hosts = BTreeSet::new();
         for offer in self.offers.iter().filter(|offer| offer.silence.is_some()) {
@@ -267,7 +269,8 @@ impl ServiceInstances {
         Some(named)
     }
 
-    /// Decides the mode of the service. Instances with another mode are left out. UDP ports have no mode.
+    /// Decides the mode of the service. Instances with another mode are left out. UDP ports have no
+    /// mode.
     pub(super) fn select_mode(&mut self) {
         let tcp_claims = self.routable_offers().flat_map(|offer| {
             let addresses = offer.addresses.iter();
@@ -358,7 +361,8 @@ impl InstancePorts {
     }
 }
 
-/// Returns the public TCP addresses of an instance by ServicePort, as if it were alive and its service owned the ports.
+/// Returns the public TCP addresses of an instance by ServicePort, as if it were alive and its
+/// service owned the ports.
 pub fn public_tcp_addresses(service: &Arc<Service>) -> Vec<(u16, SocketAddr)> {
     let addresses = InstancePorts::from_record(service, |_, target| Ok(target.address.into()))
         .addresses

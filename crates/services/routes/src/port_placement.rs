@@ -1,4 +1,5 @@
-//! Placement of a ServicePort on this host: which proxy serves it, and how clients reach that proxy.
+//! Placement of a ServicePort on this host: which proxy serves it, and how clients reach that
+//! proxy.
 //!
 //! The first row that applies:
 //!
@@ -18,8 +19,8 @@
 //!
 //! The order in which proxies release and take a port is in `control::succession`.
 //!
-//! A service that begins to use tunnels moves from HAProxy or Envoy to the built-in proxy, and back at a later restart of the
-//! agent.
+//! A service that begins to use tunnels moves from HAProxy or Envoy to the built-in proxy, and back
+//! at a later restart of the agent.
 
 use catalog::{LocalHost, Protocol, Service};
 use serde::{Deserialize, Serialize};
@@ -57,8 +58,8 @@ pub enum PortPlacement {
         /// cannot.
         fallback: Intake,
     },
-    /// HAProxy or Envoy. The built-in proxy gets this in place of `AnyProxy`, and follows the route only for its open
-    /// connections.
+    /// HAProxy or Envoy. The built-in proxy gets this in place of `AnyProxy`, and follows the route
+    /// only for its open connections.
     External,
 }
 
@@ -106,7 +107,8 @@ impl PortPlacement {
         }
     }
 
-    /// Whether HAProxy and Envoy have to leave a TCP port to the built-in proxy, which also reports an unserved one.
+    /// Whether HAProxy and Envoy have to leave a TCP port to the built-in proxy, which also reports
+    /// an unserved one.
     pub fn needs_builtin(self) -> bool {
         matches!(self, Self::Builtin { .. } | Self::Unserved)
     }

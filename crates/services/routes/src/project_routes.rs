@@ -1,6 +1,7 @@
 //! Routes of the services of projects, which clients reach by name through a stand-in.
 //!
-//! Their ports belong to one service each, so they have no owner and no placement. Only the built-in proxy serves them.
+//! Their ports belong to one service each, so they have no owner and no placement. Only the
+//! built-in proxy serves them.
 //!
 //! With plain Compose, a failing `healthcheck` does not block traffic. So many health checks are
 //! broken, and those of clustered services only pass while the members can reach each other. While
@@ -28,7 +29,8 @@ pub struct NamedService {
     /// The service's availability. Set even for a service without ports, since others may depend on
     /// it.
     pub availability: Availability,
-    /// Routes by the port inside the containers, sorted. Those without an endpoint are included, in every mode.
+    /// Routes by the port inside the containers, sorted. Those without an endpoint are included, in
+    /// every mode.
     pub ports: Vec<(PortKey, Route)>,
     /// The ports on which all endpoints refuse connections.
     #[serde(skip_serializing_if = "Vec::is_empty")]

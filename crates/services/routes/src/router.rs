@@ -1,5 +1,5 @@
-//! Incremental route computation. Only changes are recomputed: the services of the instances that differ
-//! between snapshots, and the ports that these services claim or claimed.
+//! Incremental route computation. Only changes are recomputed: the services of the instances that
+//! differ between snapshots, and the ports that these services claim or claimed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -56,8 +56,8 @@ pub struct Router {
 }
 
 impl Router {
-    /// Creates a router for a host that advertises `advertised`. If that is a loopback address, all hosts
-    /// share one machine.
+    /// Creates a router for a host that advertises `advertised`. If that is a loopback address, all
+    /// hosts share one machine.
     pub fn for_host_at(advertised: IpAddr) -> Self {
         Self {
             is_loopback_shared: is_loopback(&advertised),
@@ -110,8 +110,8 @@ impl Router {
         self.routes.homes = Arc::new(tokens.collect());
     }
 
-    /// Returns the routes of `snapshot`. They are those of [`Routes::from_snapshot`], except that a redirected port stays redirected
-    /// while its route lasts.
+    /// Returns the routes of `snapshot`. They are those of [`Routes::from_snapshot`], except that a
+    /// redirected port stays redirected while its route lasts.
     pub fn follow(&mut self, snapshot: &Snapshot) -> &Routes {
         self.follow_at(snapshot, Instant::now())
     }
@@ -345,8 +345,8 @@ impl Router {
         }
     }
 
-    /// Decides mode and claims of a service, and adds the affected ports to `ports`. Returns whether there
-    /// were or are exclusions.
+    /// Decides mode and claims of a service, and adds the affected ports to `ports`. Returns
+    /// whether there were or are exclusions.
     fn update_service(&mut self, name: &str, ports: &mut BTreeSet<PortKey>) -> bool {
         let Some(instances) = self.services.get_mut(name) else {
             return false;

@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Destination, TunneledPort, offered_ports::ServiceInstances};
 
-/// Port at which a stand-in serves the targets of its service: below the ephemeral ports, and without a registered use.
+/// Port at which a stand-in serves the targets of its service: below the ephemeral ports, and
+/// without a registered use.
 const SCRAPE_PORT: u16 = 27777;
 
 /// Targets by the name of their service. No entry is empty.

@@ -1,7 +1,9 @@
-//! Use of tunnels: the ports of other hosts that need one, and the ports of this host to which one may lead.
+//! Use of tunnels: the ports of other hosts that need one, and the ports of this host to which one
+//! may lead.
 //!
-//! A tunnel is used for a private port, and for every port if one of the two hosts is private. Its sender names the port by
-//! a [tag](TunneledPort::tag). The receiver looks that up among the ports that its own host announces.
+//! A tunnel is used for a private port, and for every port if one of the two hosts is private. Its
+//! sender names the port by a [tag](TunneledPort::tag). The receiver looks that up among the ports
+//! that its own host announces.
 
 use std::{
     collections::BTreeMap,
@@ -34,8 +36,8 @@ pub struct Destination {
 pub struct TunneledPort {
     /// Address of the instance on its own host. For display only.
     pub address: SocketAddr,
-    /// Hash of host, service, protocol and address, the same in all versions. A container of another service that gets
-    /// the address has another tag.
+    /// Hash of host, service, protocol and address, the same in all versions. A container of
+    /// another service that gets the address has another tag.
     pub tag: u64,
 }
 
@@ -48,7 +50,8 @@ pub struct Tunnels {
     /// See [`LocalHost::tunnel_trust`].
     #[serde(skip_serializing_if = "TunnelTrust::is_empty")]
     pub trust: TunnelTrust,
-    /// Ports of this host's instances, by tag. Unhealthy ones count: another host may still route to them.
+    /// Ports of this host's instances, by tag. Unhealthy ones count: another host may still route
+    /// to them.
     pub targets: BTreeMap<u64, TunnelTarget>,
     /// Ports that guests may use, by tag.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]

@@ -1,7 +1,7 @@
 //! Encodes routes and placements in the messages to proxy processes, which may run another version.
 //!
-//! The messages describe a [`PortPlacement`] with four fields. No proxy needs to know why it serves a
-//! port, so `is_withheld` is only set where the other fields do not already imply the built-in
+//! The messages describe a [`PortPlacement`] with four fields. No proxy needs to know why it serves
+//! a port, so `is_withheld` is only set where the other fields do not already imply the built-in
 //! proxy.
 
 use std::borrow::Cow;
@@ -78,7 +78,8 @@ impl<'de> Deserialize<'de> for PortPlacement {
     }
 }
 
-/// A [`Route`], borrowed for encoding. It repeats the [`PlacementFlags`] to leave out their defaults.
+/// A [`Route`], borrowed for encoding. It repeats the [`PlacementFlags`] to leave out their
+/// defaults.
 #[derive(Serialize, Deserialize)]
 struct WireRoute<'a> {
     service: Cow<'a, str>,

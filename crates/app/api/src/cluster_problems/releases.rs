@@ -1,6 +1,7 @@
 //! Whether the hosts of a service run the same release. No I/O.
 //!
-//! Two builds of the same source have different IDs, so only their revisions can show that they differ.
+//! Two builds of the same source have different IDs, so only their revisions can show that they
+//! differ.
 
 use catalog::Timestamp;
 use deploy_state::{DeployRecord, ProjectRevision, ServiceStatus};

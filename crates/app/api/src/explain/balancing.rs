@@ -89,8 +89,8 @@ pub(super) fn route_steps(route: &Route, world: &ExplainContext) -> Vec<Finding>
     steps
 }
 
-/// Like `route_steps`, for all routes of an instance's service. Also warns if the instance is a backup
-/// that gets all traffic.
+/// Like `route_steps`, for all routes of an instance's service. Also warns if the instance is a
+/// backup that gets all traffic.
 pub(super) fn instance_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
     let mut steps = Vec::new();
     for route in routes_of(instance, world).take(LISTED_MAX) {
@@ -132,7 +132,8 @@ pub(super) fn standby_step(route: &Route, instance: &Instance) -> Option<Finding
     })
 }
 
-/// Whether a cookie is named like those of web frameworks: `JSESSIONID`, `PHPSESSID`, `connect.sid`, or Socket.IO's `io`.
+/// Whether a cookie is named like those of web frameworks: `JSESSIONID`, `PHPSESSID`,
+/// `connect.sid`, or Socket.IO's `io`.
 fn is_session_cookie(cookie: &str) -> bool {
     let cookie = cookie.to_ascii_lowercase();
     let last_word = cookie.rsplit(['.', '_', '-']).next();

@@ -64,7 +64,8 @@ impl Engine {
 }
 
 impl ExplainContext {
-    /// Returns the instances that a subject selects. Names take precedence over ports, and ports over prefixes of IDs.
+    /// Returns the instances that a subject selects. Names take precedence over ports, and ports
+    /// over prefixes of IDs.
     pub(super) fn select(&self, subject: &str) -> Vec<&Instance> {
         let is_id = self.instances.iter().any(|instance| instance.id == subject);
         // Instances on dead hosts are tombstones too, but unlike removed ones they are selected.
@@ -110,7 +111,8 @@ impl ExplainContext {
         port_of(subject).is_none() && self.select(subject).into_iter().all(Instance::is_gone)
     }
 
-    /// Returns whether the agent itself announces the instance. A static file may name hosts that have no agent.
+    /// Returns whether the agent itself announces the instance. A static file may name hosts that
+    /// have no agent.
     pub(super) fn is_own(&self, instance: &Instance) -> bool {
         instance.hostname == self.overview.hostname || self.check(instance).is_some()
     }

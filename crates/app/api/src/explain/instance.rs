@@ -244,7 +244,8 @@ fn host_step(instance: &Instance, world: &ExplainContext) -> Finding {
     };
     let Some(host) = world.host(name) else {
         let what = format!("{name} is not a member of the cluster");
-        // A static file may announce services at addresses without an agent, and an agent the pods of all nodes.
+        // A static file may announce services at addresses without an agent, and an agent the pods
+        // of all nodes.
         return if world.is_own(instance) {
             Finding::ok("host", what + "; this host announces its services")
         } else if instance.is_pod() && !instance.is_gone() {
@@ -289,7 +290,8 @@ fn host_step(instance: &Instance, world: &ExplainContext) -> Finding {
     })
 }
 
-/// Reports whether the instance has a service port for clients, and the peers that cannot connect to it.
+/// Reports whether the instance has a service port for clients, and the peers that cannot connect
+/// to it.
 fn port_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
     let mut steps: Vec<Finding> = instance.claims().map(claim_step).collect();
     let claims = instance.claims();

@@ -1,4 +1,5 @@
-//! Tests of explanations, with a made-up cluster of three hosts: the agent's own, a healthy one and a dead one.
+//! Tests of explanations, with a made-up cluster of three hosts: the agent's own, a healthy one and
+//! a dead one.
 
 use expect_test::expect;
 use serde_json::{Value, json};

@@ -1,5 +1,5 @@
-//! Explanation of a subject that matches nothing in the cluster: related containers and problems of this host, and
-//! similar names.
+//! Explanation of a subject that matches nothing in the cluster: related containers and problems of
+//! this host, and similar names.
 
 use std::collections::BTreeSet;
 

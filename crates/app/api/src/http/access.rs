@@ -141,8 +141,9 @@ pub(super) enum AccessError {
 }
 
 impl Access {
-    /// `token_reads` requires a token for read requests from other hosts, too. `names` are the names of this host;
-    /// `*.NAME` matches all names below `NAME`. Without `tokens_rx`, no token is ever accepted.
+    /// `token_reads` requires a token for read requests from other hosts, too. `names` are the
+    /// names of this host; `*.NAME` matches all names below `NAME`. Without `tokens_rx`, no token
+    /// is ever accepted.
     pub fn new(
         tokens_rx: Option<watch::Receiver<Arc<Tokens>>>,
         token_reads: bool,

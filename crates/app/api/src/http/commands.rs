@@ -144,7 +144,8 @@ pub(super) async fn handle_drain(
     Ok(body(StatusCode::ACCEPTED, JSON, document))
 }
 
-/// Waits until an instance of this host has no connection. Returns the number of the remaining ones, if they are visible.
+/// Waits until an instance of this host has no connection. Returns the number of the remaining
+/// ones, if they are visible.
 async fn await_idle(api: &Api, id: &str, within: Duration) -> Option<usize> {
     let view = api.views_rx.borrow().clone();
     let record = view.catalog.service(&view.catalog.hostname, id)?;
@@ -153,7 +154,8 @@ async fn await_idle(api: &Api, id: &str, within: Duration) -> Option<usize> {
     open.first()?.as_ref().map(|open| open.len())
 }
 
-/// Waits until this revision of the drains is on disk. Returns `false` if that fails or takes too long.
+/// Waits until this revision of the drains is on disk. Returns `false` if that fails or takes too
+/// long.
 pub(super) async fn await_saved(member: &MemberCommands, revision: u64) -> bool {
     let mut written_rx = member.drains_written_rx.clone();
     let written = written_rx.wait_for(|written| written.revision >= revision);

@@ -4,7 +4,8 @@ use std::{io, sync::OnceLock};
 
 use flate2::read::DeflateDecoder;
 
-/// A file that is unpacked at its first use, so an agent that never serves it does not hold it in memory.
+/// A file that is unpacked at its first use, so an agent that never serves it does not hold it in
+/// memory.
 #[derive(Debug)]
 pub(super) struct Embedded {
     compressed: &'static [u8],

@@ -21,8 +21,9 @@ pub struct EnvoyV1 {
     pub entrance: ApiAlias,
 }
 
-/// Returns the instances of a service at a ServicePort; `None` if `service` has another format than `NAME:PORT`. A
-/// service that no host offers has an empty list. Instances that only the built-in proxy reaches are left out.
+/// Returns the instances of a service at a ServicePort; `None` if `service` has another format than
+/// `NAME:PORT`. A service that no host offers has an empty list. Instances that only the built-in
+/// proxy reaches are left out.
 pub(super) fn registration(
     routes: &Routes,
     snapshot: &Snapshot,
@@ -80,7 +81,8 @@ pub(super) fn clusters(routes: &Routes) -> String {
     json!({ "clusters": clusters.collect::<Vec<_>>() }).to_string()
 }
 
-/// Returns the listeners of all services. All modes but http are TCP, including ws, as this API has no upgrades.
+/// Returns the listeners of all services. All modes but http are TCP, including ws, as this API has
+/// no upgrades.
 pub(super) fn listeners(routes: &Routes, settings: EnvoyV1) -> String {
     let listeners = routes_by_name(routes).into_iter().map(|(name, port, route)| {
         let filter = match route.mode {

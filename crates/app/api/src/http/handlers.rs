@@ -1,4 +1,5 @@
-//! Request handlers: status, headers and body, as recorded from Go Sidecar where there is a recording.
+//! Request handlers: status, headers and body, as recorded from Go Sidecar where there is a
+//! recording.
 
 use std::time::SystemTime;
 

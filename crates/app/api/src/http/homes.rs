@@ -118,7 +118,8 @@ pub(super) async fn set_home(
     let snapshot = api.views_rx.borrow().catalog.clone();
     let known = current_homes(api);
     let known = known.for_service(&service);
-    // `sidecar compose` knows the service from its file, also after the cluster has forgotten all instances.
+    // `sidecar compose` knows the service from its file, also after the cluster has forgotten all
+    // instances.
     let is_known = known.is_some() || stateful_instances(&snapshot, &service).next().is_some();
     if !is_known && reason == HomeReason::Command {
         let message = format!("{service:?} is not a stateful service; `sidecar home` lists them");

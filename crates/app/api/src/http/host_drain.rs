@@ -1,7 +1,8 @@
 //! Commands to drain and undrain the whole host, around a reboot or before its retirement.
 //!
-//! Both wait for the confirmations of all hosts. A drain then waits for the end of the open connections, and an undrain
-//! first waits for the checks. Instances without a ServicePort are drained, too, but nothing waits for them.
+//! Both wait for the confirmations of all hosts. A drain then waits for the end of the open
+//! connections, and an undrain first waits for the checks. Instances without a ServicePort are
+//! drained, too, but nothing waits for them.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -139,8 +140,8 @@ fn are_checks_passed(view: &View) -> bool {
     instances.all(|record| matches!(record.status, Status::Alive | Status::Draining))
 }
 
-/// Returns the services of these instances with a ServicePort that no other host serves. A host to which this one cannot
-/// connect does not count.
+/// Returns the services of these instances with a ServicePort that no other host serves. A host to
+/// which this one cannot connect does not count.
 fn services_without_substitute<'a>(
     instances: &'a [Arc<Service>],
     view: &'a View,
@@ -158,7 +159,8 @@ fn services_without_substitute<'a>(
     ports.into_iter().map(|(name, ..)| name).collect()
 }
 
-/// Returns service, protocol and number of each ServicePort of an instance; the number is 0 for named ports.
+/// Returns service, protocol and number of each ServicePort of an instance; the number is 0 for
+/// named ports.
 fn service_ports(record: &Service) -> impl Iterator<Item = (&str, &str, u16)> {
     let claims = record.port_list().iter();
     let claims = claims.filter(|port| port.is_offered());

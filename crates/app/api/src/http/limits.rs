@@ -1,4 +1,5 @@
-//! Connection limits. Requests and streaming watchers have separate limits, so that neither can starve the other.
+//! Connection limits. Requests and streaming watchers have separate limits, so that neither can
+//! starve the other.
 
 use sys::process::descriptors;
 

@@ -267,7 +267,8 @@ impl fmt::Debug for MemberCommands {
     }
 }
 
-/// Serves requests on `listeners`, at least one, until `shutdown`, then lets open connections finish for 5 s.
+/// Serves requests on `listeners`, at least one, until `shutdown`, then lets open connections
+/// finish for 5 s.
 pub async fn serve(listeners: Vec<TcpListener>, api: Api, shutdown: CancellationToken) {
     let limits = Limits::for_this_process();
     let tls = api.tls.clone();

@@ -14,7 +14,8 @@ const COUNT_INTERVAL: Duration = Duration::from_millis(200);
 /// Open connections of an instance; `None` if some of them are not visible.
 pub(super) type Connections = Option<BTreeSet<Connection>>;
 
-/// Waits until each instance has been seen without a connection, or until `until`. Returns the remaining connections.
+/// Waits until each instance has been seen without a connection, or until `until`. Returns the
+/// remaining connections.
 pub(super) async fn await_connections(
     view: &View,
     instances: &[Arc<Service>],

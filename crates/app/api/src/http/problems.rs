@@ -1,4 +1,5 @@
-//! `/api/v2/problems`, and the requests by which a deploy records its progress and checks its result.
+//! `/api/v2/problems`, and the requests by which a deploy records its progress and checks its
+//! result.
 
 use axum::http::{StatusCode, request::Parts};
 use deploy_state::{DeployEvent, DeployGoal, DeployStatus, ProjectRevision};

@@ -1,4 +1,5 @@
-//! The body of a request. It is read only by a handler that needs it, and so only after the access check.
+//! The body of a request. It is read only by a handler that needs it, and so only after the access
+//! check.
 
 use std::{
     sync::{Arc, Mutex},

@@ -16,7 +16,8 @@ use super::{
     traffic_cache::SummaryCache,
 };
 
-/// Maximum number of concurrent explanations: each copies the catalog, and may ask the engine and other hosts.
+/// Maximum number of concurrent explanations: each copies the catalog, and may ask the engine and
+/// other hosts.
 const EXPLANATIONS_MAX: usize = 2;
 
 /// Handles API requests. Shared by all connections.

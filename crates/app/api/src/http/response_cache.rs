@@ -131,7 +131,8 @@ impl CachedBodies {
     /// Returns the response body for one service; `None` if it has no instances.
     pub(super) fn service_body(&self, form: ServiceBodyKind, name: &str) -> Option<Bytes> {
         let services = self.service(name)?;
-        // The cache holds at most one entry per service and form: names without instances have returned above.
+        // The cache holds at most one entry per service and form: names without instances have
+        // returned above.
         let of_services = || sys::lock(&self.of_services);
         let key = (form, name.to_owned());
         if let Some(document) = of_services().get(&key) {
@@ -198,8 +199,8 @@ impl ResponseCache {
             return ready;
         }
         let _lock = self.encode_locks[kind as usize].lock().await;
-        // Read the newest snapshot again: its document serves all requests that arrived while the previous one was
-        // encoded.
+        // Read the newest snapshot again: its document serves all requests that arrived while the
+        // previous one was encoded.
         let documents = self.latest();
         match ready(documents.clone()) {
             Some(ready) => ready,

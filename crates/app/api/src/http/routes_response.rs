@@ -1,5 +1,6 @@
-//! `/api/v2/routes`: the routes with an endpoint, and the instances that are excluded, with the reason. Every
-//! data plane of this host serves exactly these routes. Routes without an endpoint are not listed.
+//! `/api/v2/routes`: the routes with an endpoint, and the instances that are excluded, with the
+//! reason. Every data plane of this host serves exactly these routes. Routes without an endpoint
+//! are not listed.
 
 use catalog::{Protocol, ProxyMode};
 use routes::{Destination, Endpoint, Exclusion, ExclusionReason, Route, Routes};

@@ -1,5 +1,5 @@
-//! `/servers`: Go Sidecar's text page, for people and for scripts that split it into columns. Pure. Values are escaped,
-//! which Go Sidecar forgot; otherwise the page is byte for byte the same.
+//! `/servers`: Go Sidecar's text page, for people and for scripts that split it into columns. Pure.
+//! Values are escaped, which Go Sidecar forgot; otherwise the page is byte for byte the same.
 
 use catalog::{Service, Snapshot, Timestamp};
 

@@ -1,7 +1,8 @@
 //! TLS for the API, with a certificate and key from files, which are read again when they change.
 //!
-//! An invalid pair changes nothing: the two files are often renewed one after the other, and the next check finds both.
-//! Before the first valid pair all connections are refused; plain text would be worse.
+//! An invalid pair changes nothing: the two files are often renewed one after the other, and the
+//! next check finds both. Before the first valid pair all connections are refused; plain text would
+//! be worse.
 
 use std::{
     path::{Path, PathBuf},

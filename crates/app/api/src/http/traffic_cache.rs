@@ -1,9 +1,9 @@
 //! Cache of the traffic summaries. All clients share one summary per time window until it expires,
 //! so many open web UIs cost the cluster as much as one.
 //!
-//! Only [`CachedEncodings`] is shared with the cache in `response_cache`, whose entries last as long as their
-//! snapshot and are never older than the request. A summary requires a query to all hosts and
-//! changes without a new snapshot, so it expires by time.
+//! Only [`CachedEncodings`] is shared with the cache in `response_cache`, whose entries last as
+//! long as their snapshot and are never older than the request. A summary requires a query to all
+//! hosts and changes without a new snapshot, so it expires by time.
 
 use std::sync::Arc;
 

@@ -21,8 +21,8 @@ pub(super) const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// Content security policy: the page may load scripts and styles from its own files and connect to its own agent,
-/// nothing else.
+/// Content security policy: the page may load scripts and styles from its own files and connect to
+/// its own agent, nothing else.
 pub(super) const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
     img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
@@ -55,8 +55,8 @@ pub struct WebUi {
 }
 
 impl WebUi {
-    /// Loads the page. Files in `directory` replace embedded files of the same name. If a file cannot be read, the
-    /// error is logged and the embedded file is served.
+    /// Loads the page. Files in `directory` replace embedded files of the same name. If a file
+    /// cannot be read, the error is logged and the embedded file is served.
     pub fn load(directory: Option<&Path>) -> Self {
         Self {
             replacements: directory.map(replacements).unwrap_or_default(),
@@ -76,8 +76,8 @@ impl WebUi {
         replacement.unwrap_or_else(|| Bytes::from_static(file.text().as_bytes()))
     }
 
-    /// Returns the entity tag of a file. It changes whenever any file of the page changes, and only then: a browser
-    /// must not mix files of two agent versions.
+    /// Returns the entity tag of a file. It changes whenever any file of the page changes, and only
+    /// then: a browser must not mix files of two agent versions.
     pub(super) fn tag(&self, file: &File) -> String {
         format!("\"{:016x}-{}\"", self.version(), file.name)
     }

@@ -98,7 +98,8 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// A cluster in which host `b` has died with the service `lost`, and host `a` has these services.
+    /// A cluster in which host `b` has died with the service `lost`, and host `a` has these
+    /// services.
     pub(in crate::metrics) fn cluster(services: &[(String, Status)]) -> Snapshot {
         let now = cluster_state::writer::now();
         let record = |host: &str, name: &str, status| {

@@ -1,8 +1,9 @@
 //! Statsd client: sends the metrics of Go Sidecar's dashboards once a second, under its names.
 //!
-//! Counters are sent as the increase since the last report, gauges as their current value. If a timer has several
-//! values in a second, their mean is sent with a sample rate that makes statsd count all of them (`|@0.2` for five).
-//! Sending never blocks: lost datagrams are not sent again, as is usual for statsd.
+//! Counters are sent as the increase since the last report, gauges as their current value. If a
+//! timer has several values in a second, their mean is sent with a sample rate that makes statsd
+//! count all of them (`|@0.2` for five). Sending never blocks: lost datagrams are not sent again,
+//! as is usual for statsd.
 
 use std::{
     io,
@@ -26,7 +27,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// The receiver's name is resolved again after this time, and after any send error other than a
 /// refused connection.
 const RESOLVE_EVERY: Duration = Duration::from_secs(60);
-/// UDP errors arrive with a later send. The receiver is considered reachable after this many reports without an error.
+/// UDP errors arrive with a later send. The receiver is considered reachable after this many
+/// reports without an error.
 const REPORTS_UNTIL_REACHABLE: u32 = 3;
 /// Maximum size of a datagram, as in Go Sidecar: it fits the MTU of any common network.
 const PACKET_BYTES_MAX: usize = 1400;

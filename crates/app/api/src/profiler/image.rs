@@ -15,7 +15,8 @@ const EXECUTABLE_BYTES_MAX: u64 = 1 << 30;
 pub(super) struct ExecutableImage {
     /// Path of the executable file.
     pub(super) path: String,
-    /// Build ID in hexadecimal digits, by which tools find the executable with symbols; may be empty.
+    /// Build ID in hexadecimal digits, by which tools find the executable with symbols; may be
+    /// empty.
     pub(super) build_id: String,
     /// Address range of the executable's code.
     pub(super) start: u64,
@@ -46,7 +47,8 @@ impl ExecutableImage {
         Ok((image, File::open(program)?))
     }
 
-    /// Reads the function names from the executable's file. There are none if its format is unknown.
+    /// Reads the function names from the executable's file. There are none if its format is
+    /// unknown.
     ///
     /// # Errors
     /// If the file cannot be read.
@@ -59,7 +61,8 @@ impl ExecutableImage {
         if let Ok(Some(id)) = file.build_id() {
             self.build_id = data_encoding::HEXLOWER.encode(id);
         }
-        // Mappings consist of whole pages, and may therefore include a part of the neighbouring segments.
+        // Mappings consist of whole pages, and may therefore include a part of the neighbouring
+        // segments.
         let mapped = self.offset..self.offset + (self.end - self.start);
         let code = file.segments().max_by_key(|segment| {
             let (offset, size) = segment.file_range();
@@ -100,7 +103,8 @@ impl ExecutableImage {
     }
 }
 
-/// Parses a line of `/proc/PID/maps`; returns start, end and offset if it maps this executable's code.
+/// Parses a line of `/proc/PID/maps`; returns start, end and offset if it maps this executable's
+/// code.
 fn parse_code_mapping(line: &str, path: &str) -> Option<(u64, u64, u64)> {
     let mut fields = line.split_whitespace();
     let (start, end) = fields.next()?.split_once('-')?;

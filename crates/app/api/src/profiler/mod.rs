@@ -16,11 +16,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use self::{profile::Profile, samples::Sampler};
 
-/// Samples per thread and second of processor time. Not 100: an event that occurs ten times a second would be sampled
-/// always or never.
+/// Samples per thread and second of processor time. Not 100: an event that occurs ten times a
+/// second would be sampled always or never.
 const FREQUENCY_HZ: u64 = 99;
-/// Interval at which samples are fetched and new threads are found. The kernel's buffer holds some 60 samples per
-/// thread.
+/// Interval at which samples are fetched and new threads are found. The kernel's buffer holds some
+/// 60 samples per thread.
 const FETCH_EVERY: Duration = Duration::from_millis(100);
 
 /// Reason why there is no profile. A failed attempt has no side effects.
@@ -39,11 +39,12 @@ pub enum ProfileError {
     Unreadable(u32, std::io::Error),
 }
 
-/// Profiles these processes for `duration`, and blocks meanwhile. Returns a compressed `profile.proto`.
+/// Profiles these processes for `duration`, and blocks meanwhile. Returns a compressed
+/// `profile.proto`.
 ///
 /// # Errors
-/// If the kernel takes no samples of the first process. Others may be missing from the profile, as they may end
-/// meanwhile.
+/// If the kernel takes no samples of the first process. Others may be missing from the profile, as
+/// they may end meanwhile.
 pub fn record(processes: &[u32], duration: Duration) -> Result<Vec<u8>, ProfileError> {
     let (began, started) = (SystemTime::now(), Instant::now());
     let mut samplers = Vec::new();

@@ -1,7 +1,8 @@
 //! The cookies of one listener. No I/O.
 //!
-//! The requests of each listener carry a unique cookie, for load balancers that choose a backend by cookie. Cookies
-//! that the receiver sets are sent back, as a browser would. Their scope is ignored, as there is only one URL.
+//! The requests of each listener carry a unique cookie, for load balancers that choose a backend by
+//! cookie. Cookies that the receiver sets are sent back, as a browser would. Their scope is
+//! ignored, as there is only one URL.
 
 use catalog::Timestamp;
 

@@ -1,12 +1,15 @@
-//! Webhooks: each change of a service is sent to the configured listeners by POST, with the whole state.
+//! Webhooks: each change of a service is sent to the configured listeners by POST, with the whole
+//! state.
 //!
-//! Listeners are configured by `LISTENERS_URLS`, by the label `SidecarListener` of a container on this host, or by
-//! `ListenPort` in the static file. The latter two exist as long as their instances. Each listener has a worker and a
-//! cursor in the writer's journal of changes, so that no listener delays another or the writer.
+//! Listeners are configured by `LISTENERS_URLS`, by the label `SidecarListener` of a container on
+//! this host, or by `ListenPort` in the static file. The latter two exist as long as their
+//! instances. Each listener has a worker and a cursor in the writer's journal of changes, so that
+//! no listener delays another or the writer.
 //!
 //! A slow listener misses old changes, never the last state.
 //!
-//! For sticky load balancers, requests carry the cookie `sidecar-session-host` and any cookies that the listener has set.
+//! For sticky load balancers, requests carry the cookie `sidecar-session-host` and any cookies that
+//! the listener has set.
 
 mod cookies;
 mod delivery;
@@ -108,8 +111,8 @@ impl Dispatcher {
         dispatcher
     }
 
-    /// Serves the listeners of `listeners_rx` as well, until it is dropped. A new listener receives nothing until the next
-    /// change: it requests the state itself when it starts.
+    /// Serves the listeners of `listeners_rx` as well, until it is dropped. A new listener receives
+    /// nothing until the next change: it requests the state itself when it starts.
     pub async fn run(mut self, mut listeners_rx: watch::Receiver<Listeners>) {
         loop {
             let wanted = listeners_rx.borrow_and_update().clone();

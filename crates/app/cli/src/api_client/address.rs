@@ -1,5 +1,5 @@
-//! Address, token and TLS trust for requests to an agent. Flags take precedence over variables, and variables over
-//! the settings of the local agent.
+//! Address, token and TLS trust for requests to an agent. Flags take precedence over variables, and
+//! variables over the settings of the local agent.
 
 use std::{
     collections::BTreeMap,
@@ -55,7 +55,8 @@ pub(crate) struct AgentEndpoint {
     pub(crate) chosen_by: Option<&'static str>,
     /// Other agents of this host; empty if the address was given.
     pub(crate) others: Vec<SocketAddr>,
-    /// Bearer token, sent with every request. It is marked as sensitive, which hides it from `Debug`.
+    /// Bearer token, sent with every request. It is marked as sensitive, which hides it from
+    /// `Debug`.
     pub(crate) token: Option<HeaderValue>,
     /// Accepted server certificates.
     pub(crate) trust: TlsTrust,
@@ -99,7 +100,8 @@ impl AgentEndpoint {
         format!("{}://{}{path}", self.scheme, self.address.authority())
     }
 
-    /// Returns whether the agent runs on this machine: it has a loopback address, or no address was given.
+    /// Returns whether the agent runs on this machine: it has a loopback address, or no address was
+    /// given.
     pub(crate) fn is_this_host(&self) -> bool {
         let is_loopback = |ip: IpAddr| ip.is_loopback();
         self.chosen_by.is_none()
@@ -116,8 +118,8 @@ impl AgentEndpoint {
 }
 
 impl Connection {
-    /// Returns the endpoint that the flags and variables select. `agents` are the API addresses of this host's
-    /// agents.
+    /// Returns the endpoint that the flags and variables select. `agents` are the API addresses of
+    /// this host's agents.
     pub(crate) fn endpoint(
         &self,
         environment: &BTreeMap<String, String>,
@@ -199,7 +201,8 @@ fn usable_token(name: &str, text: &str) -> Result<HeaderValue, Error> {
     )))
 }
 
-/// Parses an address such as `web-01`, `10.0.0.1:7777` or `https://web-01`, and returns whether it asks for TLS.
+/// Parses an address such as `web-01`, `10.0.0.1:7777` or `https://web-01`, and returns whether it
+/// asks for TLS.
 fn parse_address(name: &str, text: &str) -> Result<(bool, Address), Error> {
     let fail = |reason: &str| {
         let expected = "expected HOST, HOST:PORT, http://HOST:PORT or https://HOST:PORT";
@@ -234,8 +237,8 @@ fn parse_address(name: &str, text: &str) -> Result<(bool, Address), Error> {
     Ok((is_tls, address))
 }
 
-/// Returns the API address of this host's agent, and those of its other agents. `SIDECAR_HTTP_BIND` takes precedence,
-/// then the default port, then the only agent there is.
+/// Returns the API address of this host's agent, and those of its other agents. `SIDECAR_HTTP_BIND`
+/// takes precedence, then the default port, then the only agent there is.
 fn local_agent_address(
     http_bind: Option<&String>,
     agents: &[SocketAddr],

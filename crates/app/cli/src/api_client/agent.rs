@@ -1,5 +1,5 @@
-//! HTTP client for an agent's API: one connection per request, limits on every wait and every body, errors on one
-//! line.
+//! HTTP client for an agent's API: one connection per request, limits on every wait and every body,
+//! errors on one line.
 
 use std::{io, marker::PhantomData, time::Duration};
 
@@ -416,7 +416,8 @@ mod tests {
         place.scheme = "https";
         let file = tempfile::NamedTempFile::new().unwrap();
         let authorities = TlsTrust::Authorities(file.path().into());
-        // With a pinned certificate the server name does not matter, but any other certificate is rejected.
+        // With a pinned certificate the server name does not matter, but any other certificate is
+        // rejected.
         let pinned = TlsTrust::Certificate(file.path().into());
         for (trust, certificate, expected) in [
             (&authorities, root, Ok("{}")),

@@ -1,13 +1,14 @@
 //! Subscription to server-sent events, and their incremental parser, as far as the API uses them.
 //!
-//! Specification: "event stream interpretation" in the HTML standard. Not supported: the field `retry`, and a byte
-//! order mark, which agents do not send.
+//! Specification: "event stream interpretation" in the HTML standard. Not supported: the field
+//! `retry`, and a byte order mark, which agents do not send.
 
 use std::time::Duration;
 
 use net::http_client::StreamingResponse;
 
-/// Read timeout of the event stream, after which the connection counts as lost: three heartbeat intervals of 15 s.
+/// Read timeout of the event stream, after which the connection counts as lost: three heartbeat
+/// intervals of 15 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Maximum length of an event in bytes, ten times that of a list of 10,000 hosts. A longer event
 /// causes an error without waiting for its end.
@@ -36,7 +37,8 @@ impl Subscription {
         Self { response, events }
     }
 
-    /// Returns the events that the next bytes complete, or the reason why the stream has ended. Cancel safe.
+    /// Returns the events that the next bytes complete, or the reason why the stream has ended.
+    /// Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Vec<Event>, String> {
         match tokio::time::timeout(IDLE_TIMEOUT, self.response.next()).await {
             Ok(Ok(Some(piece))) => self.events.feed(&piece).map_err(|error| error.to_string()),

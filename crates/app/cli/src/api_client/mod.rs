@@ -1,7 +1,7 @@
 //! The API client with which commands find a running agent and talk to it. Read `agent` first.
 //!
-//! Only this module knows the API's paths: `queries` and `mutations` give `AgentClient` a method for each
-//! operation.
+//! Only this module knows the API's paths: `queries` and `mutations` give `AgentClient` a method
+//! for each operation.
 
 pub(crate) mod address;
 pub(crate) mod agent;

@@ -247,7 +247,8 @@ impl AgentClient {
     }
 }
 
-/// Returns the URL at which an agent sends its whole catalog after each change, in the format of Go Sidecar.
+/// Returns the URL at which an agent sends its whole catalog after each change, in the format of Go
+/// Sidecar.
 pub fn watch_url(address: SocketAddr) -> String {
     format!("http://{address}/api/watch?by_service=false")
 }

@@ -60,8 +60,8 @@ pub(crate) fn connection(agent: &AgentClient) -> Connection {
     connection
 }
 
-/// Starts the server. Returns a client for it, and the heads of the requests that it receives. For other paths it
-/// responds like an agent that does not know the instance.
+/// Starts the server. Returns a client for it, and the heads of the requests that it receives. For
+/// other paths it responds like an agent that does not know the instance.
 pub(crate) async fn agent(script: Script) -> (AgentClient, mpsc::UnboundedReceiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let http_bind = listener.local_addr().unwrap().to_string();

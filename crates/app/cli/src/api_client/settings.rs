@@ -1,5 +1,5 @@
-//! Settings of a running agent (`/api/v2/settings`): the resulting configuration, and the differences from that of
-//! this process.
+//! Settings of a running agent (`/api/v2/settings`): the resulting configuration, and the
+//! differences from that of this process.
 
 use std::{
     collections::BTreeMap,
@@ -93,7 +93,8 @@ impl AgentSettings {
         Path::new(self.0.directory.as_deref().unwrap_or_default()).join(path)
     }
 
-    /// Returns the agent's settings that differ from those of `own`. Hidden values count as equal if both are set.
+    /// Returns the agent's settings that differ from those of `own`. Hidden values count as equal
+    /// if both are set.
     pub(crate) fn differing(&self, own: &Config) -> Vec<&Setting> {
         let differs = |setting: &&Setting| {
             own.setting(&setting.name).is_some_and(|own| {
@@ -139,8 +140,8 @@ impl LocalAgent {
         })
     }
 
-    /// Returns the configuration of this process. Its default directories are those of the agent, which may have another
-    /// user, unless it is meant for a second agent at another gossip port.
+    /// Returns the configuration of this process. Its default directories are those of the agent,
+    /// which may have another user, unless it is meant for a second agent at another gossip port.
     pub(crate) fn resolve(&self, flags: &AgentFlags) -> Result<Config, Vec<ConfigError>> {
         let config = flags.resolve_in(ResolvePurpose::Agent, &self.settings.user_directories());
         let port = self.settings.value(BIND_PORT.name());

@@ -1,4 +1,5 @@
-//! The commands that deploy Compose projects. They have their own entry point, so that the minimal build can leave them out.
+//! The commands that deploy Compose projects. They have their own entry point, so that the minimal
+//! build can leave them out.
 
 use clap::Subcommand;
 use futures_util::future::LocalBoxFuture;

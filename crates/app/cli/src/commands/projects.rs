@@ -8,8 +8,9 @@ use problem::{Problem, shell_quote};
 
 use crate::terminal::text::abbreviated_list;
 
-/// Usual ports of servers that do not speak HTTP: SMTP, DNS, LDAP, SQL Server, MQTT, MySQL, NATS, PostgreSQL, AMQP, Redis,
-/// PgBouncer, Kafka, memcached and MongoDB. The mode http would cut off their clients.
+/// Usual ports of servers that do not speak HTTP: SMTP, DNS, LDAP, SQL Server, MQTT, MySQL, NATS,
+/// PostgreSQL, AMQP, Redis, PgBouncer, Kafka, memcached and MongoDB. The mode http would cut off
+/// their clients.
 const NON_HTTP_PORTS: [u16; 14] = [
     25, 53, 389, 1433, 1883, 3306, 4222, 5432, 5672, 6379, 6432, 9092, 11211, 27017,
 ];

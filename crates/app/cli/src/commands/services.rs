@@ -148,7 +148,8 @@ impl Listing<'_> {
         }
     }
 
-    /// Prints the instances of a `service`, or of those with these `names`. Returns whether there are any.
+    /// Prints the instances of a `service`, or of those with these `names`. Returns whether there
+    /// are any.
     async fn instances(
         &mut self,
         service: Option<&str>,

@@ -68,7 +68,8 @@ enum Column {
 #[derive(Debug)]
 struct Sample {
     summary: TrafficSummary,
-    /// Services without a healthy instance. Their ports may be closed, so that their clients are not counted.
+    /// Services without a healthy instance. Their ports may be closed, so that their clients are
+    /// not counted.
     down: Vec<String>,
     /// Hints to enable mode http.
     hints: Vec<String>,

@@ -1,4 +1,5 @@
-//! `sidecar wait`: returns once instances are healthy and every host routes to them, or once no host does.
+//! `sidecar wait`: returns once instances are healthy and every host routes to them, or once no
+//! host does.
 
 use std::time::Duration;
 
@@ -131,7 +132,8 @@ async fn suggest_full_names(agent: &AgentClient, word: &str) {
     }
 }
 
-/// Returns the ID of the container with this name, once there is one: Compose may still be pulling its image.
+/// Returns the ID of the container with this name, once there is one: Compose may still be pulling
+/// its image.
 async fn await_container(agent: &AgentClient, name: &str) -> String {
     loop {
         sleep(SEARCH_INTERVAL).await;

@@ -156,8 +156,8 @@ async fn reconnect(
     }
 }
 
-/// Formats a change: time, service, instance, host, old and new status, and propagation delay. On a narrow terminal,
-/// the status starts a second line.
+/// Formats a change: time, service, instance, host, old and new status, and propagation delay. On a
+/// narrow terminal, the status starts a second line.
 fn line(change: &Change, was_down: bool, output: &Output) -> String {
     let instance = &change.instance;
     let [name, id, host] =

@@ -1,4 +1,5 @@
-//! Advice for a machine that deploys with `sidecar up` and has no agent of its own: run the command on a host.
+//! Advice for a machine that deploys with `sidecar up` and has no agent of its own: run the command
+//! on a host.
 
 use std::{
     env,
@@ -18,8 +19,9 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 /// Variables that select an agent.
 const ADDRESS_VARIABLES: [&str; 2] = ["SIDECAR_ADDR", "SIDECAR_HTTP_BIND"];
 
-/// Returns the problem to report instead of an unreachable agent. `None` if the user selected an agent, if this machine has
-/// one, or if the working directory is not in a project with a `sidecar.yaml`.
+/// Returns the problem to report instead of an unreachable agent. `None` if the user selected an
+/// agent, if this machine has one, or if the working directory is not in a project with a
+/// `sidecar.yaml`.
 pub fn workstation_advice() -> Option<Problem> {
     let is_set = |name: &&str| env::var_os(name).is_some_and(|value| !value.is_empty());
     let has_agent = Path::new(SETTINGS_FILE).exists() || !api_beacon::published().is_empty();
@@ -31,7 +33,8 @@ pub fn workstation_advice() -> Option<Problem> {
     advice(&env::current_dir().ok()?, &args)
 }
 
-/// Finds `sidecar.yaml` in `start` or above. The search ends at a Compose file, which may belong to another project.
+/// Finds `sidecar.yaml` in `start` or above. The search ends at a Compose file, which may belong to
+/// another project.
 pub(super) fn project_file(start: &Path) -> Option<PathBuf> {
     for directory in start.ancestors() {
         let first = |names: &[&str]| {

@@ -93,7 +93,8 @@ impl LocalApi {
         self.api.views_rx.borrow().catalog.hostname.to_string()
     }
 
-    /// Serves the API at `wanted`, or else at any free port: an agent or another guest may run on this machine.
+    /// Serves the API at `wanted`, or else at any free port: an agent or another guest may run on
+    /// this machine.
     pub(super) async fn start(self, wanted: SocketAddr) {
         let bound = match TcpListener::bind(wanted).await {
             Ok(listener) => Ok(listener),

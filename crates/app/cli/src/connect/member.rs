@@ -21,7 +21,8 @@ use crate::api_client::{
     agent::AgentClient,
 };
 
-/// Interval at which the agent is asked for services and routes. Its proxy follows the instances at once.
+/// Interval at which the agent is asked for services and routes. Its proxy follows the instances at
+/// once.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Time for an agent that has just started to get its routes.
 const START_TIMEOUT: Duration = Duration::from_secs(8);
@@ -85,7 +86,8 @@ impl Member {
 
     async fn services(&self) -> Result<Vec<MemberService>, Error> {
         let overview = self.agent.overview().await?;
-        // An agent that has just started has no routes yet, while its proxy serves the earlier ones.
+        // An agent that has just started has no routes yet, while its proxy serves the earlier
+        // ones.
         let mut awaited = overview.status.awaited.iter();
         if let Some(part) = awaited.find(|part| !["proxy", View::CHANGES].contains(&part.as_str()))
         {
@@ -177,7 +179,8 @@ fn forwarded_scrape_port(
     })
 }
 
-/// Returns the ports of a service, without addresses. One without a route counts as TCP: only routes tell the protocol.
+/// Returns the ports of a service, without addresses. One without a route counts as TCP: only
+/// routes tell the protocol.
 fn ports(service: &ServiceSummary, routes: &Routes) -> MemberService {
     let mut ports = Vec::new();
     let kinds = [

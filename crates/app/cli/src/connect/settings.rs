@@ -1,4 +1,5 @@
-//! The settings of a guest. It shares a few variables with the agent, and has defaults of its own for them.
+//! The settings of a guest. It shares a few variables with the agent, and has defaults of its own
+//! for them.
 
 use std::{
     fs::{self, File},

@@ -33,7 +33,8 @@ struct SharedSocket {
     socket: OwnedFd,
 }
 
-/// Returns an address at which the proxy serves a port of a project, for as long as this process runs.
+/// Returns an address at which the proxy serves a port of a project, for as long as this process
+/// runs.
 pub(super) async fn share_socket(
     directory: &StandInDirectory,
     service: &str,

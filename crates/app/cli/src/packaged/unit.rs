@@ -80,7 +80,8 @@ impl Unit {
         }
     }
 
-    /// Returns the variables with which the running agent was started; `None` if this user may not read them.
+    /// Returns the variables with which the running agent was started; `None` if this user may not
+    /// read them.
     pub(super) fn running_variables(&self) -> Option<BTreeMap<String, String>> {
         let content = fs::read(format!("/proc/{}/environ", self.process?)).ok()?;
         Some(assignments(String::from_utf8_lossy(&content).split('\0')))

@@ -1,6 +1,8 @@
-//! Layout of problems: the steps of `doctor` and `explain`, failed preflight checks, and the error that ends a command.
+//! Layout of problems: the steps of `doctor` and `explain`, failed preflight checks, and the error
+//! that ends a command.
 //!
-//! A terminal gets separate lines for the cause and the fix. A pipe gets one line per problem, which scripts rely on.
+//! A terminal gets separate lines for the cause and the fix. A pipe gets one line per problem,
+//! which scripts rely on.
 
 use problem::{Error, Finding, Mark, Problem};
 

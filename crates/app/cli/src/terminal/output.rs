@@ -181,7 +181,8 @@ impl Output {
     }
 }
 
-/// Returns once the reader has closed the standard output. `poll` reports this for a pipe without a write.
+/// Returns once the reader has closed the standard output. `poll` reports this for a pipe without a
+/// write.
 pub(crate) async fn stdout_closed() {
     let (stdout, at_once) = (io::stdout(), Timespec::default());
     let mut polled = [PollFd::new(&stdout, PollFlags::empty())];
@@ -192,7 +193,8 @@ pub(crate) async fn stdout_closed() {
     }
 }
 
-/// Prints a message on standard error. Write errors are ignored, as there is no other place to report them.
+/// Prints a message on standard error. Write errors are ignored, as there is no other place to
+/// report them.
 pub(crate) fn print_message(text: &str) {
     let _ = Output::stderr().lines([&printable_message(text)]);
 }

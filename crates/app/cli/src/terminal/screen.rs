@@ -79,7 +79,8 @@ impl Screen {
         Some(screen)
     }
 
-    /// Shows the frame for the current width, from the row to which the user has scrolled. Its lines must be printable.
+    /// Shows the frame for the current width, from the row to which the user has scrolled. Its
+    /// lines must be printable.
     pub(crate) fn draw(&mut self, frame: impl FnOnce(usize) -> Frame) -> Result<(), Error> {
         let mut output = Output::stdout();
         let width = output.width;

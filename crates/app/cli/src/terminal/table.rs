@@ -47,13 +47,15 @@ impl Table {
         self.rows.len() > 1
     }
 
-    /// Formats the heading and the rows, one line each if they fit into `width`. Otherwise columns without any value
-    /// are left out, and the values of those that still do not fit follow below their row, each after its heading.
+    /// Formats the heading and the rows, one line each if they fit into `width`. Otherwise columns
+    /// without any value are left out, and the values of those that still do not fit follow below
+    /// their row, each after its heading.
     pub(crate) fn lines(&self, width: usize) -> Vec<String> {
         self.lines_by_row(width).concat()
     }
 
-    /// Like [`Table::lines`], but keeps the lines of each row together. The first row is the heading.
+    /// Like [`Table::lines`], but keeps the lines of each row together. The first row is the
+    /// heading.
     pub(crate) fn lines_by_row(&self, width: usize) -> Vec<Vec<String>> {
         let widest = |column| {
             self.cells(column)

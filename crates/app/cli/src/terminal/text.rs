@@ -10,8 +10,8 @@ const CHARS_MAX: usize = 400;
 /// Maximum number of names in a sentence.
 const NAMED_MAX: usize = 5;
 
-/// Escapes all characters that could move a cursor, change colours, or hide or reorder text, such as `\u{1b}`. The
-/// result is on one line and of bounded length.
+/// Escapes all characters that could move a cursor, change colours, or hide or reorder text, such
+/// as `\u{1b}`. The result is on one line and of bounded length.
 pub(crate) fn printable(text: &str) -> String {
     escaped(text, CHARS_MAX)
 }
@@ -37,8 +37,8 @@ pub(crate) fn printable_log(line: &str) -> String {
     columns.join("\t")
 }
 
-/// Escapes the control characters that JSON allows in strings (DEL and C1). They occur only in strings, so the
-/// document keeps its meaning.
+/// Escapes the control characters that JSON allows in strings (DEL and C1). They occur only in
+/// strings, so the document keeps its meaning.
 pub(crate) fn printable_json(document: &str) -> String {
     let mut escaped = String::with_capacity(document.len());
     for char in document.chars() {

@@ -9,11 +9,12 @@ pub(crate) const COMMAND_MARKER: char = '\u{1}';
 /// End of a line that a shell joins with the next one.
 const CONTINUED: &str = " \\";
 
-/// Breaks an item into lines of at most `width` columns; only a single word may be wider. Without a limit,
-/// the item stays as it is.
+/// Breaks an item into lines of at most `width` columns; only a single word may be wider. Without a
+/// limit, the item stays as it is.
 ///
-/// Each further paragraph of the item starts a line at the hanging indent. Text between backticks stays on one line if
-/// it fits, and is otherwise broken like a [`COMMAND_MARKER`]: between shell words, with a backslash.
+/// Each further paragraph of the item starts a line at the hanging indent. Text between backticks
+/// stays on one line if it fits, and is otherwise broken like a [`COMMAND_MARKER`]: between shell
+/// words, with a backslash.
 pub(crate) fn wrapped(item: &str, width: usize) -> String {
     if width == usize::MAX || (display_width(item) <= width && !item.contains('\n')) {
         return item.to_owned();
@@ -35,7 +36,8 @@ pub(crate) fn wrapped(item: &str, width: usize) -> String {
     filler.text
 }
 
-/// Returns the width of a text on a terminal. Colour sequences have none. A control character counts as one column.
+/// Returns the width of a text on a terminal. Colour sequences have none. A control character
+/// counts as one column.
 pub(crate) fn display_width(text: &str) -> usize {
     let mut pieces = text.split('\u{1b}');
     let plain = pieces.next();

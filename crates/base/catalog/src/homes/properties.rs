@@ -146,7 +146,8 @@ impl Cluster {
         }
     }
 
-    /// The homes of the decisions that this host knows, and that no other one among them has followed.
+    /// The homes of the decisions that this host knows, and that no other one among them has
+    /// followed.
     fn latest(&self, at: usize) -> BTreeSet<&str> {
         let known = &self.known[at];
         let is_followed = |position: &usize| {

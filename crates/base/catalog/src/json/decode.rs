@@ -58,7 +58,8 @@ pub fn decode_state(bytes: &[u8]) -> Result<Vec<Result<Service, DecodeError>>, D
     Ok(records)
 }
 
-/// Reads a list of records. An invalid record is returned as its error and does not hide the others.
+/// Reads a list of records. An invalid record is returned as its error and does not hide the
+/// others.
 ///
 /// # Errors
 /// When the text is not a JSON array.
@@ -69,8 +70,8 @@ pub fn decode_records(bytes: &[u8]) -> Result<Vec<Result<Service, DecodeError>>,
     }
 }
 
-/// Parses JSON. Invalid UTF-8 becomes U+FFFD, as in Go: one peer's odd label must not make a whole state document
-/// unreadable.
+/// Parses JSON. Invalid UTF-8 becomes U+FFFD, as in Go: one peer's odd label must not make a whole
+/// state document unreadable.
 fn value(bytes: &[u8]) -> Result<Value, DecodeError> {
     Ok(serde_json::from_str(&String::from_utf8_lossy(bytes))?)
 }

@@ -17,12 +17,13 @@ const HEALTH_OUTPUT_CHARS_MAX: usize = 512;
 /// Details from `GET /containers/ID/json` that the listing lacks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ContainerDetails {
-    /// Start of the current run by the engine's clock, in nanoseconds since the epoch; `None` if the container
-    /// does not run.
+    /// Start of the current run by the engine's clock, in nanoseconds since the epoch; `None` if
+    /// the container does not run.
     pub running_since: Option<i64>,
     /// The container's stop signal, if it is not the default one.
     pub stop_signal: Option<u8>,
-    /// Grace period after the stop signal, in seconds, if it is not the default one; negative means no limit.
+    /// Grace period after the stop signal, in seconds, if it is not the default one; negative means
+    /// no limit.
     pub stop_timeout: Option<i64>,
     /// Result of the engine's check, if the container has one.
     pub health: Option<EngineHealth>,
@@ -71,7 +72,8 @@ pub struct PortBinding {
 }
 
 impl PortBinding {
-    /// Reads a binding of the container's port `private`, such as `80/tcp`; `None` for a random port.
+    /// Reads a binding of the container's port `private`, such as `80/tcp`; `None` for a random
+    /// port.
     fn read(private: &str, binding: &HostPort) -> Option<Self> {
         let (_, protocol) = private.split_once('/').unwrap_or((private, "tcp"));
         let numbers = binding.host_port.as_deref()?;

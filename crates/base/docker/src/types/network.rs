@@ -66,7 +66,8 @@ impl Network {
         self.labels.as_ref()?.get(name)?.as_deref()
     }
 
-    /// Whether it has the gateway mode `routed` of Docker 27 and later for the family of this address.
+    /// Whether it has the gateway mode `routed` of Docker 27 and later for the family of this
+    /// address.
     pub fn is_routed(&self, ip: IpAddr) -> bool {
         let version = if ip.is_ipv4() { 4 } else { 6 };
         let option = format!("com.docker.network.bridge.gateway_mode_ipv{version}");

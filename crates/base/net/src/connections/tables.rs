@@ -158,7 +158,8 @@ impl SocketFilter {
             let SocketEntry {
                 local, peer, state, ..
             } = *socket;
-            // After the server has closed its socket, the end of its response may still be on the way.
+            // After the server has closed its socket, the end of its response may still be on the
+            // way.
             let is_served = matches!(state, ESTABLISHED | SYN_RECEIVED | FIN_WAIT_1);
             let (is_selected, client) = match self {
                 Self::Outgoing(address) => (

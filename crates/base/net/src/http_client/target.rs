@@ -1,7 +1,7 @@
 //! Parsed URL of a check: the address to connect to and the request target. Pure.
 //!
-//! As tolerant as Go's `net/url` and `net/http` where users may rely on it (an empty host, blanks in a
-//! path, credentials). Also accepts an IPv6 address without brackets, since
+//! As tolerant as Go's `net/url` and `net/http` where users may rely on it (an empty host, blanks
+//! in a path, credentials). Also accepts an IPv6 address without brackets, since
 //! `http://{{ host }}:{{ tcp 80 }}/` expands to one on an IPv6 host.
 
 use std::fmt;
@@ -147,8 +147,9 @@ impl fmt::Debug for HttpUrl {
     }
 }
 
-/// A URL for messages: credentials are replaced by an ellipsis. They end at the last `@`, since users forget to encode
-/// `/`, `?`, `#` and `@` in passwords. Only a valid host and port before the path stay visible.
+/// A URL for messages: credentials are replaced by an ellipsis. They end at the last `@`, since
+/// users forget to encode `/`, `?`, `#` and `@` in passwords. Only a valid host and port before the
+/// path stay visible.
 pub fn without_credentials(url: &str) -> String {
     let scheme = url.find("://").map_or("", |end| &url[..end + "://".len()]);
     // A colon or an `@` before the scheme may belong to credentials, too.

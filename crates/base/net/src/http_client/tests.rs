@@ -22,8 +22,8 @@ async fn listen() -> (TcpListener, SocketAddr) {
     (listener, address)
 }
 
-/// Serves connections with the given responses in order, the last one repeatedly. Returns its URL, and the request
-/// heads in lower case.
+/// Serves connections with the given responses in order, the last one repeatedly. Returns its URL,
+/// and the request heads in lower case.
 async fn serve(responses: &[String]) -> (String, mpsc::UnboundedReceiver<String>) {
     let ((listener, address), responses) = (listen().await, responses.to_vec());
     let (heads_tx, heads_rx) = mpsc::unbounded_channel();

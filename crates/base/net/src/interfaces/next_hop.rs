@@ -13,7 +13,8 @@ pub fn way_to(destination: SocketAddr) -> io::Result<NextHop> {
     crate::linux::rtnetlink::next_hop_to(destination).map_err(io::Error::other)
 }
 
-/// Returns whether `destination` is an address of this host, which then is the source of packets to itself.
+/// Returns whether `destination` is an address of this host, which then is the source of packets to
+/// itself.
 ///
 /// # Errors
 /// None on this system.

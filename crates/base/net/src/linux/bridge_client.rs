@@ -48,7 +48,8 @@ pub struct BridgeClient {
 }
 
 impl BridgeClient {
-    /// Returns those of `targets` that accept a connection from the client within `limit`. Blocks for that time.
+    /// Returns those of `targets` that accept a connection from the client within `limit`. Blocks
+    /// for that time.
     ///
     /// # Errors
     /// Usually missing privileges: this process needs the capabilities `NET_ADMIN` and `SYS_ADMIN`.
@@ -93,8 +94,8 @@ impl BridgeClient {
         attributes.bytes(ADDRESS_LOCAL, &self.address.octets());
         change(NEW_ADDRESS, create, &address)?;
 
-        // `struct rtmsg` for the default route: family, lengths of the prefixes, type of service, table, origin, scope,
-        // type, flags.
+        // `struct rtmsg` for the default route: family, lengths of the prefixes, type of service,
+        // table, origin, scope, type, flags.
         let mut route = vec![IPV4, 0, 0, 0, TABLE_MAIN, PROTOCOL_STATIC, 0, UNICAST];
         route.extend([0; 4]);
         let gateway = self.gateway.octets();

@@ -24,8 +24,8 @@ const MASTER: u16 = 9;
 /// `AF_BRIDGE`.
 const BRIDGE: u8 = 7;
 
-/// Returns the port by which packets for `ip` leave their bridge. The kernel knows it once this host has tried to connect
-/// to that address. Needs no privilege.
+/// Returns the port by which packets for `ip` leave their bridge. The kernel knows it once this
+/// host has tried to connect to that address. Needs no privilege.
 pub fn bridge_port(ip: IpAddr) -> Option<BridgePort> {
     let (family, _) = family_and_bits(ip);
     let (bridge, link_address) = find_neighbour(family, |interface, neighbour| {

@@ -1,9 +1,10 @@
 //! Registration of a DNS zone with systemd-resolved.
 //!
-//! resolved treats all global name servers as equivalent, and accepts "no such name" from any of them. Only the servers
-//! of an interface can have a zone of their own, and the loopback interface does not count. So the zone gets an
-//! interface. Its settings go into the file that resolved reads when it first sees an interface, as Debian's ifupdown
-//! does it. Unlike a call over D-Bus, this also works if resolved starts later.
+//! resolved treats all global name servers as equivalent, and accepts "no such name" from any of
+//! them. Only the servers of an interface can have a zone of their own, and the loopback interface
+//! does not count. So the zone gets an interface. Its settings go into the file that resolved reads
+//! when it first sees an interface, as Debian's ifupdown does it. Unlike a call over D-Bus, this
+//! also works if resolved starts later.
 
 use std::{
     fs, io,
@@ -24,7 +25,8 @@ fn directory() -> PathBuf {
     Path::new(RUNTIME_DIRECTORY).join("netif")
 }
 
-/// Makes resolved send queries for `zone`, and no others, to `server` on this host. Does nothing without systemd.
+/// Makes resolved send queries for `zone`, and no others, to `server` on this host. Does nothing
+/// without systemd.
 ///
 /// # Errors
 /// If the file or the interface cannot be created, as without root.

@@ -1,4 +1,5 @@
-//! Interfaces, addresses and routes of this host by rtnetlink(7), so that no image needs an `ip` program.
+//! Interfaces, addresses and routes of this host by rtnetlink(7), so that no image needs an `ip`
+//! program.
 
 use std::{
     collections::BTreeMap,
@@ -46,7 +47,8 @@ const FLAG_NO_DAD: u8 = 0x02;
 const FLAGS_UNSTABLE: u8 = 0x01 | 0x08 | 0x20 | 0x40;
 /// `RTM_GETROUTE`.
 const GET_ROUTE: u16 = 26;
-/// `struct rtmsg`: family, lengths of the prefixes, type of service, table, origin, scope, type, flags.
+/// `struct rtmsg`: family, lengths of the prefixes, type of service, table, origin, scope, type,
+/// flags.
 const ROUTE_HEADER_BYTES: usize = 12;
 /// `RTA_DST`, `RTA_OIF`, `RTA_GATEWAY`, and `RTA_VIA` for a gateway of the other family.
 const ROUTE_DESTINATION: u16 = 1;
@@ -154,8 +156,8 @@ struct InterfaceAddress {
     interface: u32,
     ip: IpAddr,
     prefix_bits: u8,
-    /// Whether other hosts can rely on the address. Temporary (RFC 8981), deprecated, tentative and duplicate IPv6
-    /// addresses are not stable.
+    /// Whether other hosts can rely on the address. Temporary (RFC 8981), deprecated, tentative and
+    /// duplicate IPv6 addresses are not stable.
     is_stable: bool,
 }
 
@@ -186,7 +188,8 @@ fn read_address(message: &[u8]) -> Option<InterfaceAddress> {
         interface: read_number(&header[4..])?,
         ip,
         prefix_bits: header[1],
-        // For IPv4 the flag `IFA_F_SECONDARY`, which has the number of `IFA_F_TEMPORARY`, is irrelevant.
+        // For IPv4 the flag `IFA_F_SECONDARY`, which has the number of `IFA_F_TEMPORARY`, is
+        // irrelevant.
         is_stable: ip.is_ipv4() || header[2] & FLAGS_UNSTABLE == 0,
     })
 }
@@ -219,8 +222,8 @@ pub(super) fn read_number(bytes: &[u8]) -> Option<u32> {
     bytes.first_chunk().copied().map(u32::from_ne_bytes)
 }
 
-/// Adds an address of this host alone (`/32` or `/128`) to the loopback interface. Succeeds if the interface has
-/// it already.
+/// Adds an address of this host alone (`/32` or `/128`) to the loopback interface. Succeeds if the
+/// interface has it already.
 ///
 /// # Errors
 /// Usually missing privileges: this process needs the capability `NET_ADMIN`.

@@ -109,8 +109,8 @@ pub fn destroy_listener(address: SocketAddr) -> Result<(), NetlinkError> {
     destroy(family, &identity)
 }
 
-/// Returns the ID of the control group (version 2) of the socket of this host that sends from `from` to `to`. Takes some
-/// microseconds, and needs no privilege.
+/// Returns the ID of the control group (version 2) of the socket of this host that sends from
+/// `from` to `to`. Takes some microseconds, and needs no privilege.
 pub fn control_group_of(protocol: Protocol, from: SocketAddr, to: SocketAddr) -> Option<u64> {
     thread_local! {
         static SOCKET: RefCell<Option<Socket>> = const { RefCell::new(None) };
@@ -181,7 +181,8 @@ pub(crate) fn has_datagram_socket(address: SocketAddr) -> bool {
     })
 }
 
-/// Returns whether a TCP connection from the port `from` of any host is seen to have arrived at the port `to`.
+/// Returns whether a TCP connection from the port `from` of any host is seen to have arrived at the
+/// port `to`.
 pub(crate) fn has_request(from: u16, to: u16) -> bool {
     let ports = [to.to_be_bytes(), from.to_be_bytes()].concat();
     let mut is_seen = false;
@@ -212,7 +213,8 @@ pub fn describe(
     take: impl FnMut(&[u8]),
 ) -> io::Result<()> {
     let (family, mut identity) = encode_socket_id(stream.local_addr()?, stream.peer_addr()?);
-    // The kernel finds a socket that is bound to an interface only by that interface. The option is the same for IPv6.
+    // The kernel finds a socket that is bound to an interface only by that interface. The option is
+    // the same for IPv6.
     if let Ok(Some(interface)) = SockRef::from(stream).device_index_v4() {
         identity[INTERFACE..COOKIE].copy_from_slice(&interface.get().to_ne_bytes());
     }

@@ -24,7 +24,8 @@ use super::unix_socket::{receive_descriptors, send_descriptors};
 
 /// Protocol version.
 pub const VERSION: u32 = 1;
-/// Name of the proxy's socket in the directory that stand-ins mount. The directory outlasts the sockets.
+/// Name of the proxy's socket in the directory that stand-ins mount. The directory outlasts the
+/// sockets.
 pub const SOCKET_NAME: &str = "proxy.sock";
 /// Maximum number of ports of a stand-in, including those of earlier instances.
 pub const PORTS_MAX: usize = 256;
@@ -38,7 +39,8 @@ const CAN_CLOSE: &str = "can-close";
 pub const PARTNER_PREFIX: &str = "partner=";
 /// Maximum number of partners of a stand-in.
 pub const PARTNERS_MAX: usize = 8;
-/// Maximum length of a message: a hello with the longest name and all ports. Partners come last, and may be cut off.
+/// Maximum length of a message: a hello with the longest name and all ports. Partners come last,
+/// and may be cut off.
 const MESSAGE_BYTES_MAX: usize = 4096;
 /// Listen backlog. It is large because all stand-ins of a host connect at once when a proxy starts.
 const BACKLOG: i32 = 1024;
@@ -95,7 +97,8 @@ pub fn parse_partner(word: &str) -> Option<String> {
 /// A connection whose handshake completes meanwhile inherits the filter, so the filter must drop
 /// nothing but SYNs.
 pub fn drop_syns(listener: BorrowedFd<'_>) -> io::Result<()> {
-    // Operation codes from linux/bpf_common.h. The packet begins with its TCP header (RFC 9293, 3.1).
+    // Operation codes from linux/bpf_common.h. The packet begins with its TCP header (RFC 9293,
+    // 3.1).
     const LOAD_BYTE: u16 = 0x30;
     const JUMP_IF_SET: u16 = 0x45;
     const RETURN: u16 = 0x06;

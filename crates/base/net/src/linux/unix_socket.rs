@@ -61,8 +61,8 @@ pub fn receive_descriptors(
     }
 }
 
-/// Returns whether the peer's user is trusted: this user, or root. Any process can connect to an abstract socket, so
-/// each side checks the other.
+/// Returns whether the peer's user is trusted: this user, or root. Any process can connect to an
+/// abstract socket, so each side checks the other.
 pub fn is_trusted(user: u32) -> bool {
     user == 0 || user == rustix::process::geteuid().as_raw()
 }

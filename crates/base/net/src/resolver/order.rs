@@ -1,14 +1,14 @@
-//! The order of a name's addresses: destination address selection of RFC 6724, section 6. Its rules 3, 4 and 7
-//! need information that only mobile and tunnelling hosts have, and rule 9 would send all clients of a network
-//! to one server.
+//! The order of a name's addresses: destination address selection of RFC 6724, section 6. Its rules
+//! 3, 4 and 7 need information that only mobile and tunnelling hosts have, and rule 9 would send
+//! all clients of a network to one server.
 
 use std::{
     cmp::Reverse,
     net::{IpAddr, Ipv6Addr},
 };
 
-/// Sorts by reachability. `source` is the address from which packets to a destination leave. Equal addresses
-/// keep the order of the name server.
+/// Sorts by reachability. `source` is the address from which packets to a destination leave. Equal
+/// addresses keep the order of the name server.
 pub(super) fn sort(addresses: &mut [IpAddr], source: impl Fn(IpAddr) -> Option<IpAddr>) {
     if addresses.len() < 2 {
         return;

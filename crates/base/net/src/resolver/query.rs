@@ -21,8 +21,8 @@ use super::settings::ResolvConf;
 use crate::interfaces::any_source;
 use sys::process::descriptors;
 
-/// Time for each server in the first round. A dead first server must not use up the time of a health check;
-/// slow servers have their full time in the rounds that follow.
+/// Time for each server in the first round. A dead first server must not use up the time of a
+/// health check; slow servers have their full time in the rounds that follow.
 const FIRST_ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum size of a datagram, in bytes.
 const DATAGRAM_BYTES_MAX: usize = 4096;

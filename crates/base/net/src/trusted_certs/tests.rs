@@ -1,5 +1,5 @@
-//! Tests of the verification with the certificates in `tests/vectors/tls`. `openssl verify -partial_chain` has the same
-//! results.
+//! Tests of the verification with the certificates in `tests/vectors/tls`.
+//! `openssl verify -partial_chain` has the same results.
 
 use std::fs;
 
@@ -50,7 +50,8 @@ fn result(trusted: &str, sent: &[&str], name: &str) -> &'static str {
 
 #[test]
 fn private_certificates_are_verified_as_by_curl() {
-    // A server's own certificate: marked as an authority or not, of version 1, and without its issuer.
+    // A server's own certificate: marked as an authority or not, of version 1, and without its
+    // issuer.
     for (own, host, expected) in [
         ("self-signed", HOST, "valid"),
         ("server", HOST, "valid"),

@@ -1,7 +1,8 @@
 //! Atomic replacement of a file: the new content is written beside it, and then renamed over it.
 //!
-//! Readers see the old content or the new one. The caller decides on owner and mode, and on what to do about a file that
-//! cannot be renamed, such as one that is mounted into a container. All functions block.
+//! Readers see the old content or the new one. The caller decides on owner and mode, and on what to
+//! do about a file that cannot be renamed, such as one that is mounted into a container. All
+//! functions block.
 
 use std::{
     fs::{self, File, Metadata, Permissions},
@@ -75,7 +76,8 @@ impl Draft {
         self.file.sync_all()
     }
 
-    /// Renames the draft to `target`. Until [`sync_directory_of`] has returned, a crash can bring back the old file.
+    /// Renames the draft to `target`. Until [`sync_directory_of`] has returned, a crash can bring
+    /// back the old file.
     pub fn persist(mut self, target: &Path) -> io::Result<()> {
         fs::rename(&self.path, target)?;
         self.is_in_place = true;

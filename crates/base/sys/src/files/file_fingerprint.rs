@@ -3,8 +3,8 @@
 
 use std::{fs::Metadata, os::unix::fs::MetadataExt, path::Path};
 
-/// Metadata that changes with new contents, with a replacement by rename, and with a copy that keeps
-/// the modification time.
+/// Metadata that changes with new contents, with a replacement by rename, and with a copy that
+/// keeps the modification time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileFingerprint {
     device: u64,

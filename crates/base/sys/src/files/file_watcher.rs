@@ -1,5 +1,5 @@
-//! File watcher that polls once a second. Polling works where notifications do not: bind mounts, exchanged
-//! symbolic links, overlays.
+//! File watcher that polls once a second. Polling works where notifications do not: bind mounts,
+//! exchanged symbolic links, overlays.
 
 use std::{
     path::{Path, PathBuf},
@@ -47,7 +47,8 @@ impl FileWatcher {
         self
     }
 
-    /// Waits until the files may have changed since the last call. Returns whether a reload was the cause.
+    /// Waits until the files may have changed since the last call. Returns whether a reload was the
+    /// cause.
     ///
     /// Cancel safe. A change while the caller reads the files is noticed by the next call.
     pub async fn changed(&mut self) -> bool {

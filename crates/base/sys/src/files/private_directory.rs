@@ -1,6 +1,7 @@
 //! Directories that belong to the user of this process, with mode 700. All functions block.
 //!
-//! An existing directory is never repaired: others may have read its secrets, or have put files into it.
+//! An existing directory is never repaired: others may have read its secrets, or have put files
+//! into it.
 
 use std::{
     fs::{self, DirBuilder, File, Metadata, TryLockError},
@@ -45,8 +46,8 @@ pub enum DirectoryError {
     Io(#[from] io::Error),
 }
 
-/// Returns whether permissions or a read-only mount keep this process from creating the directory, or files in it.
-/// Changes nothing.
+/// Returns whether permissions or a read-only mount keep this process from creating the directory,
+/// or files in it. Changes nothing.
 pub fn is_unwritable(path: &Path) -> bool {
     let access = Access::WRITE_OK | Access::EXEC_OK;
     // Check as the effective user: unlike the real user, it has this process's capabilities.

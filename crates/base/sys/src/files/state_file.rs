@@ -68,7 +68,8 @@ pub enum RetentionPolicy {
     Plain,
     /// An outdated copy is worse than none, so it is deleted if it cannot be replaced.
     MustBeFresh,
-    /// Only its owner can read the file. It may be the only copy of a secret, so a damaged one is renamed.
+    /// Only its owner can read the file. It may be the only copy of a secret, so a damaged one is
+    /// renamed.
     Secret,
 }
 
@@ -197,7 +198,8 @@ fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// The state directory of a running agent. Cheap to clone. The default has no directory, and stores nothing.
+/// The state directory of a running agent. Cheap to clone. The default has no directory, and stores
+/// nothing.
 #[derive(Clone, Default)]
 pub struct StateDirectory(Option<Arc<Shared>>);
 
@@ -332,7 +334,8 @@ impl StateDirectory {
         blocking(move || directory.save(file, content)).await
     }
 
-    /// Replaces a file with a document, see [`StateFile::encode`]. Returns whether it is on disk now.
+    /// Replaces a file with a document, see [`StateFile::encode`]. Returns whether it is on disk
+    /// now.
     pub async fn save_json(&self, file: StateFile, document: &impl Serialize) -> bool {
         self.save_async(file, file.encode(document)).await
     }

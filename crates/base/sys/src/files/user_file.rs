@@ -13,8 +13,8 @@ use zeroize::Zeroizing;
 /// Reads a whole file. The text may be a secret, so it is wiped from memory after use.
 ///
 /// # Errors
-/// When it cannot be read; with the kind [`io::ErrorKind::InvalidData`] when it is larger than `bytes_max`
-/// or no text.
+/// When it cannot be read; with the kind [`io::ErrorKind::InvalidData`] when it is larger than
+/// `bytes_max` or no text.
 pub fn read(path: &Path, bytes_max: u64) -> io::Result<Zeroizing<String>> {
     read_with(decode, path, bytes_max)
 }

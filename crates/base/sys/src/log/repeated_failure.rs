@@ -22,7 +22,8 @@ impl RepeatedFailure {
         self.last.replace(now).is_none()
     }
 
-    /// Ends the streak if there was no failure for [`QUIET_PERIOD`], and returns its number of failures.
+    /// Ends the streak if there was no failure for [`QUIET_PERIOD`], and returns its number of
+    /// failures.
     pub fn take_if_resolved(&mut self, now: Instant) -> Option<u64> {
         self.last
             .take_if(|last| now.saturating_duration_since(*last) >= QUIET_PERIOD)?;

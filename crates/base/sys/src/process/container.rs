@@ -6,7 +6,8 @@ pub fn own_id() -> Option<String> {
     id_from_mountinfo(&mounts).map(str::to_owned)
 }
 
-/// Finds the ID in the text of `mountinfo`. It is in the path of the file that is mounted at `/etc/hostname`.
+/// Finds the ID in the text of `mountinfo`. It is in the path of the file that is mounted at
+/// `/etc/hostname`.
 pub fn id_from_mountinfo(mounts: &str) -> Option<&str> {
     let is_id = |part: &&str| part.len() == 64 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
     mounts.lines().find_map(|line| {

@@ -16,8 +16,8 @@ pub fn limit() -> usize {
     usize::try_from(limit.unwrap_or(u64::MAX)).unwrap_or(usize::MAX)
 }
 
-/// Whether an operation failed because this process or host has no free file descriptor, or no memory for a socket.
-/// Such an error says nothing about the peer.
+/// Whether an operation failed because this process or host has no free file descriptor, or no
+/// memory for a socket. Such an error says nothing about the peer.
 pub fn is_exhaustion(error: &io::Error) -> bool {
     let shortages = [Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM];
     Errno::from_io_error(error).is_some_and(|error| shortages.contains(&error))

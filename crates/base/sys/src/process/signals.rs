@@ -1,8 +1,10 @@
-//! Signal handlers of the process. They are installed before anything else happens. Until then the default action
-//! applies, which ends the process, or does nothing for the first process of a container.
+//! Signal handlers of the process. They are installed before anything else happens. Until then the
+//! default action applies, which ends the process, or does nothing for the first process of a
+//! container.
 //!
-//! SIGTERM means leave and SIGUSR1 means restart, as an agent cannot know whether it will be started again. Leaving
-//! removes its services from all hosts within a second. After a restart signal they stay for the suspicion timeout.
+//! SIGTERM means leave and SIGUSR1 means restart, as an agent cannot know whether it will be
+//! started again. Leaving removes its services from all hosts within a second. After a restart
+//! signal they stay for the suspicion timeout.
 
 use anyhow::Context as _;
 use tokio::{
@@ -53,8 +55,8 @@ impl Signals {
         })
     }
 
-    /// Waits for the next signal to stop. Each SIGHUP before it increments `reloads_tx`, which makes the agent reread its
-    /// files. SIGUSR2 cancels `withdrawal`.
+    /// Waits for the next signal to stop. Each SIGHUP before it increments `reloads_tx`, which
+    /// makes the agent reread its files. SIGUSR2 cancels `withdrawal`.
     pub async fn wait_for_stop(&mut self) -> StopMode {
         loop {
             let (name, stop) = tokio::select! {

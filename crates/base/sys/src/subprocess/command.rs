@@ -1,8 +1,9 @@
-//! External commands, such as health checks: run directly, without a shell, each in a process group of
-//! its own.
+//! External commands, such as health checks: run directly, without a shell, each in a process group
+//! of its own.
 //!
-//! On a timeout, or when the future is dropped, the whole group is killed, not only the program that was
-//! started. Processes that a program leaves behind after it has exited by itself are not killed.
+//! On a timeout, or when the future is dropped, the whole group is killed, not only the program
+//! that was started. Processes that a program leaves behind after it has exited by itself are not
+//! killed.
 
 use std::{io, os::fd::OwnedFd, process::Stdio, time::Duration};
 
@@ -108,8 +109,8 @@ async fn run_with(
         }
     };
     let status = timeout(limit, ended).await;
-    // All output of the program is in the pipe by now. End of file may never come, as children can hold
-    // the pipe open.
+    // All output of the program is in the pipe by now. End of file may never come, as children can
+    // hold the pipe open.
     output.drain();
     let output = output.into_text();
     match status {

@@ -1,4 +1,5 @@
-//! Protection against the kernel's OOM killer, which children inherit from the agent. See proc_pid_oom_score_adj(5).
+//! Protection against the kernel's OOM killer, which children inherit from the agent. See
+//! proc_pid_oom_score_adj(5).
 
 use std::fs;
 

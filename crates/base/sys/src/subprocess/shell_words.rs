@@ -1,8 +1,8 @@
 //! Command lines of External checks, split into words as a POSIX shell does. Pure.
 //!
-//! Quotes and backslashes mean the same as in `sh`. No shell runs, so there are no variables, patterns,
-//! pipes or comments; a command that needs them is `sh -c '…'`. Go Sidecar splits at every single blank
-//! and has no quotes; command lines without quotes mean the same to both.
+//! Quotes and backslashes mean the same as in `sh`. No shell runs, so there are no variables,
+//! patterns, pipes or comments; a command that needs them is `sh -c '…'`. Go Sidecar splits at
+//! every single blank and has no quotes; command lines without quotes mean the same to both.
 
 /// An incomplete command line.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -112,8 +112,8 @@ fn words(line: &str) -> Result<Vec<ShellWord>, SplitError> {
     Ok(words)
 }
 
-/// The text up to the closing quote. In double quotes a backslash quotes only the characters that are
-/// special to a shell there.
+/// The text up to the closing quote. In double quotes a backslash quotes only the characters that
+/// are special to a shell there.
 fn read_quoted(
     quote: char,
     position: usize,

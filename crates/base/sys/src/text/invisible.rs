@@ -24,7 +24,8 @@ impl fmt::Display for InvisibleChar {
     }
 }
 
-/// Whether a character is a format character, or a blank outside ASCII, such as a non-breaking space.
+/// Whether a character is a format character, or a blank outside ASCII, such as a non-breaking
+/// space.
 pub fn is_invisible(char: char) -> bool {
     is_format_char(char) || (!char.is_ascii() && char.is_whitespace())
 }

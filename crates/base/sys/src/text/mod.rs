@@ -27,8 +27,8 @@ pub fn format_list_up_to(items: impl IntoIterator<Item: Display>, named_max: usi
     Vec::from_iter(parts).join(" ")
 }
 
-/// Like [`format_list_up_to`], but returns a list whose last item is "and N more". For items that are
-/// sentences.
+/// Like [`format_list_up_to`], but returns a list whose last item is "and N more". For items that
+/// are sentences.
 pub fn truncate_list(items: impl IntoIterator<Item: Display>, named_max: usize) -> Vec<String> {
     let (mut named, others) = split_off_excess(items, named_max);
     named.extend(others);

@@ -51,8 +51,8 @@ pub fn nearest<'a>(word: &str, names: &'a [String]) -> Option<&'a str> {
     names.min_by_key(|name| distance(&word, &normalize(name)))
 }
 
-/// Returns known names similar to an unknown one: up to a third of the letters may differ. Case, the order of the parts
-/// and a missing project do not matter.
+/// Returns known names similar to an unknown one: up to a third of the letters may differ. Case,
+/// the order of the parts and a missing project do not matter.
 pub fn similar<'a>(word: &str, names: &[&'a str]) -> Vec<&'a str> {
     let wanted = word.to_lowercase();
     let mut close: Vec<(usize, &str)> = names
@@ -97,10 +97,12 @@ pub fn normalize(word: &str) -> String {
     kept.flat_map(char::to_lowercase).collect()
 }
 
-/// Whether `written` is a misspelling of `right`: at most one edit per five letters of `right`, and at most two.
+/// Whether `written` is a misspelling of `right`: at most one edit per five letters of `right`, and
+/// at most two.
 pub fn is_typo(written: &str, right: &str) -> bool {
     let allowed = EDITS_MAX.min(right.chars().count() / 5);
-    // The cheap test comes first: an agent compares its whole environment with all variables when it starts.
+    // The cheap test comes first: an agent compares its whole environment with all variables when
+    // it starts.
     distance_lower_bound(written, right) <= allowed && distance(written, right) <= allowed
 }
 

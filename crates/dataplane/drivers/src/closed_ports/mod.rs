@@ -32,8 +32,8 @@ use proxy::{
 };
 use sys::lock;
 
-/// Minimum delay between two scans of the catalog. The delay is also at least `SCAN_DELAY_FACTOR` times
-/// the last scan's duration, so scans take at most 2% of the time.
+/// Minimum delay between two scans of the catalog. The delay is also at least `SCAN_DELAY_FACTOR`
+/// times the last scan's duration, so scans take at most 2% of the time.
 const SCAN_DELAY_MIN: Duration = Duration::from_millis(10);
 const SCAN_DELAY_FACTOR: u32 = 50;
 /// Maximum number of per-client entries between two readings. Further clients are attributed to

@@ -8,9 +8,11 @@ use std::{
 
 use tokio::net::UdpSocket;
 
-/// Maximum number of ports. The filter has two instructions for each, and older kernels allow it 20 KiB.
+/// Maximum number of ports. The filter has two instructions for each, and older kernels allow it
+/// 20 KiB.
 pub(super) const PORTS_MAX: usize = 256;
-/// Bytes of a packet that are received: the longest IPv4 header, and the fixed part of the TCP header.
+/// Bytes of a packet that are received: the longest IPv4 header, and the fixed part of the TCP
+/// header.
 const HEADER_BYTES: usize = 80;
 /// Offsets in a TCP header, and two of its flags (RFC 9293, 3.1).
 const DESTINATION_PORT: usize = 2;
@@ -80,7 +82,8 @@ fn requested_port(packet: &[u8], client: IpAddr) -> Option<u16> {
     (segment.get(FLAGS)? & (SYN | ACK) == SYN).then(|| u16::from_be_bytes(*port))
 }
 
-/// Returns a classic BPF program that drops all other packets, most of them after five instructions.
+/// Returns a classic BPF program that drops all other packets, most of them after five
+/// instructions.
 #[cfg(target_os = "linux")]
 fn filter(bind: IpAddr, ports: &[u16]) -> Vec<socket2::SockFilter> {
     use socket2::SockFilter;

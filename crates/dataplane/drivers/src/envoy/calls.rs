@@ -1,9 +1,12 @@
-//! Calls that Envoy has counted, by service, from the statistics of its clusters (`/stats` of its administration interface).
+//! Calls that Envoy has counted, by service, from the statistics of its clusters (`/stats` of its
+//! administration interface).
 //!
-//! A cluster counts the responses of Envoy itself as well, and the agent configures no retries. Envoy measures whole
-//! milliseconds until the end of a response, and adds them to its histograms every 5 s.
+//! A cluster counts the responses of Envoy itself as well, and the agent configures no retries.
+//! Envoy measures whole milliseconds until the end of a response, and adds them to its histograms
+//! every 5 s.
 //!
-//! Only the counters of endpoints (`/clusters`) have gRPC statuses and requests without a response: see [`super::outcomes`].
+//! Only the counters of endpoints (`/clusters`) have gRPC statuses and requests without a response:
+//! see [`super::outcomes`].
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -75,7 +78,8 @@ pub(super) fn stats_path(with_buckets: bool) -> String {
 }
 
 impl Stats {
-    /// Returns the calls since the `last` reading, with the `outcomes` at the endpoints if those could be read.
+    /// Returns the calls since the `last` reading, with the `outcomes` at the endpoints if those
+    /// could be read.
     pub(super) fn take_calls(
         self,
         last: &mut LastStats,
@@ -176,8 +180,8 @@ fn limit_protocol_errors(counters: &mut BTreeMap<(String, Option<Duration>), u64
     counters.extend(limited);
 }
 
-/// Counts the gRPC calls that were cancelled before their response as completed. Nothing else shows them, and a service that
-/// hangs would seem to have no callers.
+/// Counts the gRPC calls that were cancelled before their response as completed. Nothing else shows
+/// them, and a service that hangs would seem to have no callers.
 fn include_cancelled_grpc(counters: &mut BTreeMap<(String, Option<Duration>), u64>) {
     // Counters that add up to all started calls: sent, no healthy endpoint, and connect failed.
     const STARTED_COUNTERS: [&str; 3] = ["rq_total", "cx_none_healthy", "rq_pending_failure_eject"];

@@ -1,7 +1,8 @@
-//! Encoding of single resources. The messages match those of Go Sidecar, so that existing setups around
-//! Envoy work unchanged. Additions are weights where they differ, the health status of draining
-//! endpoints, the detection of lost hosts, a cluster and a route for gRPC requests, HTTP/1.0, no idle timeout of requests, and a
-//! panic threshold of 0, because Envoy would send traffic to draining endpoints in panic mode.
+//! Encoding of single resources. The messages match those of Go Sidecar, so that existing setups
+//! around Envoy work unchanged. Additions are weights where they differ, the health status of
+//! draining endpoints, the detection of lost hosts, a cluster and a route for gRPC requests,
+//! HTTP/1.0, no idle timeout of requests, and a panic threshold of 0, because Envoy would send
+//! traffic to draining endpoints in panic mode.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -211,7 +212,8 @@ pub(super) enum ListenerEncoding {
     Current,
     /// The form of 0.4.0 to 0.6.0, which answers HTTP/1.0 with 426.
     V0_4,
-    /// The form of 0.3.0, whose routes also leave the idle timeout of requests to the connection manager.
+    /// The form of 0.3.0, whose routes also leave the idle timeout of requests to the connection
+    /// manager.
     V0_3,
 }
 
@@ -315,12 +317,13 @@ fn connection_manager(
     }
 }
 
-/// Header conditions for gRPC requests. Those of gRPC-Web have another type, and most of its servers support only
-/// HTTP/1.1.
+/// Header conditions for gRPC requests. Those of gRPC-Web have another type, and most of its
+/// servers support only HTTP/1.1.
 ///
-/// Envoy before 1.20 ignores `string_match` and only tests whether the header exists. The two conditions then
-/// exclude each other, and all requests take the other route. A regular expression would make Envoy before 1.24
-/// reject the listener, and the match option `grpc` does not accept parameters after the type.
+/// Envoy before 1.20 ignores `string_match` and only tests whether the header exists. The two
+/// conditions then exclude each other, and all requests take the other route. A regular expression
+/// would make Envoy before 1.24 reject the listener, and the match option `grpc` does not accept
+/// parameters after the type.
 fn grpc_headers() -> Vec<HeaderMatcher> {
     let begins_with = |prefix: &str, invert_match| HeaderMatcher {
         name: "content-type".to_owned(),

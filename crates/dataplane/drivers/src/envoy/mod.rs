@@ -60,7 +60,8 @@ pub struct Settings {
     pub port: u16,
     /// Address of the listeners.
     pub bind: IpAddr,
-    /// Resolver for the names of hosts, if endpoints use the resolved addresses instead of their own.
+    /// Resolver for the names of hosts, if endpoints use the resolved addresses instead of their
+    /// own.
     pub hostnames: Option<Resolver>,
     /// File with the settings of services.
     pub settings_file: Option<PathBuf>,
@@ -68,13 +69,14 @@ pub struct Settings {
     pub is_needed: bool,
 }
 
-/// Serves routes and draining instances by xDS. Sends no responses before the first view, so that an Envoy keeps the
-/// resources of an earlier agent.
+/// Serves routes and draining instances by xDS. Sends no responses before the first view, so that
+/// an Envoy keeps the resources of an earlier agent.
 #[derive(Debug)]
 pub struct EnvoyPlane {
     server: XdsServer,
     composer: ResourceBuilder,
-    /// Host names, with `ENVOY_USE_HOSTNAMES`. If one does not resolve, its endpoints keep their own addresses.
+    /// Host names, with `ENVOY_USE_HOSTNAMES`. If one does not resolve, its endpoints keep their
+    /// own addresses.
     hosts: Option<NameTracker>,
     lookup_reporter: Reporter,
     settings_file: Option<SettingsFile>,
@@ -105,7 +107,8 @@ impl EnvoyPlane {
         }
     }
 
-    /// Applies the settings of services if their file has changed. Returns whether resources have changed.
+    /// Applies the settings of services if their file has changed. Returns whether resources have
+    /// changed.
     async fn read_settings(&mut self) -> bool {
         let Some(file) = &mut self.settings_file else {
             return false;

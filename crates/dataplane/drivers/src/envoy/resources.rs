@@ -1,17 +1,19 @@
-//! xDS resources: one cluster, one set of endpoints and one listener for each service and ServicePort,
-//! all three with the name `<service>:<ServicePort>`. Pure.
+//! xDS resources: one cluster, one set of endpoints and one listener for each service and
+//! ServicePort, all three with the name `<service>:<ServicePort>`. Pure.
 //!
-//! gRPC needs HTTP/2, and most other instances support only HTTP/1.1. An Envoy cluster uses one version
-//! for all requests, so gRPC requests have a cluster of their own, `<service>:<ServicePort>:grpc`. It has
-//! its own endpoints resource, too: Envoy does not request a resource again for another cluster, which
-//! would then wait for it until a timeout of 15 s.
+//! gRPC needs HTTP/2, and most other instances support only HTTP/1.1. An Envoy cluster uses one
+//! version for all requests, so gRPC requests have a cluster of their own,
+//! `<service>:<ServicePort>:grpc`. It has its own endpoints resource, too: Envoy does not request a
+//! resource again for another cluster, which would then wait for it until a timeout of 15 s.
 //!
-//! A port that moves to the built-in proxy loses its listener, but Envoy keeps the connections of that listener for minutes.
-//! So the clusters of an HTTP port stay, and lead to the built-in proxy. All its HTTP ports have them, since an agent does not
-//! know which ones Envoy served before its start.
+//! A port that moves to the built-in proxy loses its listener, but Envoy keeps the connections of
+//! that listener for minutes. So the clusters of an HTTP port stay, and lead to the built-in proxy.
+//! All its HTTP ports have them, since an agent does not know which ones Envoy served before its
+//! start.
 //!
-//! A resource is encoded only when its inputs change, and all streams share it. Its version is a hash
-//! of its bytes, so the same content has the same version on every host and after every restart.
+//! A resource is encoded only when its inputs change, and all streams share it. Its version is a
+//! hash of its bytes, so the same content has the same version on every host and after every
+//! restart.
 //!
 //! Most hosts never see an Envoy. So resources are only counted until one connects.
 
@@ -221,7 +223,8 @@ impl ResourceSet {
 #[derive(Debug)]
 pub struct ResourceBuilder {
     bind: IpAddr,
-    /// Whether the built-in proxy serves the ports that [need it](Route::needs_builtin) in place of Envoy.
+    /// Whether the built-in proxy serves the ports that [need it](Route::needs_builtin) in place of
+    /// Envoy.
     has_fallback: bool,
     routes: Arc<Routes>,
     draining: DrainingEndpoints,
@@ -383,7 +386,8 @@ impl ResourceBuilder {
                 },
                 |route| route.mode != ProxyMode::Tcp,
             );
-        // Without an available endpoint, Envoy answers requests with 503, and connections are refused.
+        // Without an available endpoint, Envoy answers requests with 503, and connections are
+        // refused.
         let has_listener = |mode: &ProxyMode| {
             has_cluster
                 && (*mode != ProxyMode::Tcp || endpoints.values().any(|share| !share.is_draining))
@@ -453,9 +457,9 @@ impl ResourceBuilder {
         BTreeMap::from([(SocketAddr::new(ip, port), share)])
     }
 
-    /// Returns the endpoints by address, which is their only identity in Envoy. Instances that share an
-    /// address become one endpoint with their largest weight. An endpoint that is the listener itself
-    /// is left out, as in all data planes.
+    /// Returns the endpoints by address, which is their only identity in Envoy. Instances that
+    /// share an address become one endpoint with their largest weight. An endpoint that is the
+    /// listener itself is left out, as in all data planes.
     fn endpoints(
         &self,
         port: u16,

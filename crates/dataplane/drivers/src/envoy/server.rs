@@ -44,8 +44,8 @@ const REQUEST_BYTES_MAX: usize = 32 << 20;
 /// Capacity of the response queue. At most one response per resource type is outstanding, so it
 /// never fills up.
 const QUEUE_DEPTH: usize = 8;
-/// HTTP/2 keepalive, to detect vanished peers: time without traffic before a ping, and timeout for its
-/// answer.
+/// HTTP/2 keepalive, to detect vanished peers: time without traffic before a ping, and timeout for
+/// its answer.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 

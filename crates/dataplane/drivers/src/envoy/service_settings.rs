@@ -33,7 +33,8 @@ pub struct ServiceSettings {
     /// Connect timeout for endpoints. Default: 500 ms.
     #[serde(default, deserialize_with = "duration")]
     pub connect_timeout: Option<Duration>,
-    /// Request timeout, from the end of the request to the end of the response. Default: 0, no timeout.
+    /// Request timeout, from the end of the request to the end of the response. Default: 0, no
+    /// timeout.
     #[serde(default, deserialize_with = "duration")]
     pub request_timeout: Option<Duration>,
     /// Idle timeout of a request or connection. Default: none, in mode tcp Envoy's 1 h.
@@ -81,8 +82,8 @@ fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duratio
 }
 
 impl SettingsByService {
-    /// Parses the text of a file: an object with the settings of services by name. `*` stands for all
-    /// services that are not listed.
+    /// Parses the text of a file: an object with the settings of services by name. `*` stands for
+    /// all services that are not listed.
     ///
     /// # Errors
     /// The first problem, with line and column.

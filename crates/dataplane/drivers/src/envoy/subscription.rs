@@ -10,10 +10,10 @@
 //! - After a NACK, the response's changes are resent in parts until each rejected resource is
 //!   identified. Rejected resources are omitted, or keep their previous version, until they change.
 //!   They do not block other resources.
-//! - A listener that the client got from an earlier release keeps that [encoding](ListenerEncoding),
-//!   since Envoy would otherwise close its connections. In state of the world, one version covers
-//!   all listeners. So such a client also gets new listeners without HTTP/1.0 until it restarts:
-//!   the next agent could not tell which listener has which encoding.
+//! - A listener that the client got from an earlier release keeps that
+//!   [encoding](ListenerEncoding), since Envoy would otherwise close its connections. In state of
+//!   the world, one version covers all listeners. So such a client also gets new listeners without
+//!   HTTP/1.0 until it restarts: the next agent could not tell which listener has which encoding.
 //!
 //! Sources: Envoy's "xDS REST and gRPC protocol"; measurements with Envoy 1.40.
 
@@ -264,7 +264,8 @@ impl Subscription {
             if resource.is_none() {
                 continue;
             }
-            // On a new stream, the request with the versions of the client's endpoints may still follow.
+            // On a new stream, the request with the versions of the client's endpoints may still
+            // follow.
             if !endpoints.is_subscribed
                 && matches!(clusters.client.get(name), Some(ClientState::Version(_)))
             {
@@ -408,7 +409,8 @@ impl Subscription {
             return SendDecision::Blocked;
         }
         let is_ready = |name: &str| clusters.is_sure_to_hold(name) && endpoints.holds(name);
-        // If only the cluster for gRPC is rejected, the listener is sent after `DEPENDENCY_WAIT_MAX`.
+        // If only the cluster for gRPC is rejected, the listener is sent after
+        // `DEPENDENCY_WAIT_MAX`.
         let grpc = grpc_cluster_of(name);
         let has_grpc = resources.get(ResourceType::Cluster, &grpc).is_some();
         if is_ready(name) && (!has_grpc || is_ready(&grpc)) {
@@ -498,8 +500,8 @@ fn version_of_0_3(kind: ResourceType, resources: &Resources) -> String {
     version_of(all.map(|current| current.in_encoding(ListenerEncoding::V0_3)))
 }
 
-/// Returns the form of the listeners that a client is not known to hold. A bare hash as its first version marks a
-/// state-of-the-world client that 0.6.0 or an earlier release configured.
+/// Returns the form of the listeners that a client is not known to hold. A bare hash as its first
+/// version marks a state-of-the-world client that 0.6.0 or an earlier release configured.
 fn default_encoding(state: &TypeState) -> ListenerEncoding {
     match state.first_version.len() {
         HASH_DIGITS => ListenerEncoding::V0_4,

@@ -30,7 +30,8 @@ use sys::lock;
 
 /// Timeout for all requests of a reading.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum size of a response, in bytes: 1.5 KiB for each of 10,000 endpoints, in both clusters of a port.
+/// Maximum size of a response, in bytes: 1.5 KiB for each of 10,000 endpoints, in both clusters of
+/// a port.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// Sum of the response time histogram, in milliseconds.
 const RESPONSE_TIME_METRIC: &str = "envoy_cluster_upstream_rq_time_sum";

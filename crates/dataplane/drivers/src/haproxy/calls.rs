@@ -21,7 +21,8 @@ use proxy::calls::{
     CallSample, Calls, InstanceCalls, InstanceName, UndetectableErrors, Unit, increase,
 };
 
-/// First version that ends a request when its client closes the connection (`option abortonclose` by default).
+/// First version that ends a request when its client closes the connection (`option abortonclose`
+/// by default).
 const ABORTS_ON_CLOSE: (u32, u32) = (3, 3);
 
 /// Turns HAProxy's cumulative counters into calls since the last reading.
@@ -74,7 +75,8 @@ impl CallStats {
                 // error, and a 5xx response is already counted as one.
                 let successful = row.number("hrsp_2xx") + row.number("hrsp_3xx");
                 let cut_off = row.number("srv_abrt").min(successful);
-                // A request has no status at all if its client gives up while HAProxy tries to connect.
+                // A request has no status at all if its client gives up while HAProxy tries to
+                // connect.
                 (row.number("stot"), cut_off + row.number("hrsp_other"))
             }
             ("FRONTEND" | "BACKEND", _) => (row.number("stot"), failed),
@@ -105,7 +107,8 @@ impl CallStats {
 }
 
 impl ProxyCounts {
-    /// Returns total and errors since the `earlier` counts, and adds those of the servers to the `instances`.
+    /// Returns total and errors since the `earlier` counts, and adds those of the servers to the
+    /// `instances`.
     fn since(
         &self,
         earlier: &Self,
@@ -160,7 +163,8 @@ impl CallTracker {
         self.process.is_some()
     }
 
-    /// Whether the last reading was of this process. In a container, a new process may have the ID of the last one.
+    /// Whether the last reading was of this process. In a container, a new process may have the ID
+    /// of the last one.
     pub(super) fn is_same_process(&self, (pid, uptime): (u32, Duration)) -> bool {
         self.process
             .is_some_and(|(known, earlier)| known == pid && earlier <= uptime)
@@ -189,7 +193,8 @@ impl CallTracker {
         for (name, counts) in proxies.iter().filter(|_| is_recent) {
             let earlier = self.proxies.get(name).cloned().unwrap_or_default();
             let service = match (earlier.service.clone(), &counts.service) {
-                // The counters do not show which calls were made before the proxy changed its service.
+                // The counters do not show which calls were made before the proxy changed its
+                // service.
                 (Some(former), Some(service)) if former != *service => continue,
                 (Some(service), _) => service,
                 (None, Some(service)) => service.clone(),

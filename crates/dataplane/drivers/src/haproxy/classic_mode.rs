@@ -244,7 +244,8 @@ fn read_template(config: &HaproxyConfig) -> Result<(String, String), String> {
     Ok((name.into_owned(), source.into_owned()))
 }
 
-/// Returns the socket over which a HAProxy with this configuration passes its listeners to a successor.
+/// Returns the socket over which a HAProxy with this configuration passes its listeners to a
+/// successor.
 fn handover_socket(text: &str) -> Option<String> {
     let mut sockets = text.lines().filter_map(|line| {
         let words: Vec<&str> = line.split_whitespace().collect();

@@ -54,7 +54,8 @@ impl HaproxyProcess {
         self.run(&line.map(str::to_owned)).await
     }
 
-    /// Runs a command with its output in a file instead of a pipe: a master writes to it after the agent has exited.
+    /// Runs a command with its output in a file instead of a pipe: a master writes to it after the
+    /// agent has exited.
     pub(super) async fn run_with_log(&self, line: &[String]) -> Result<(), HaproxyError> {
         let exit = async {
             let path = self.config.dir.join(LOG_FILE);
@@ -123,7 +124,8 @@ impl HaproxyProcess {
     }
 }
 
-/// Replaces `path` in the command wherever it is a complete path. Returns `None` if it does not occur.
+/// Replaces `path` in the command wherever it is a complete path. Returns `None` if it does not
+/// occur.
 fn replace_path(command: &str, path: &str, other: &str) -> Option<String> {
     let is_part = |c: char| c.is_alphanumeric() || "/._-".contains(c);
     let mut text = String::with_capacity(command.len());

@@ -63,7 +63,8 @@ impl ConfigFile {
             let mut draft = Draft::create(self.draft_path.clone(), DEFAULT_MODE)?;
             if let Ok(metadata) = fs::metadata(&self.path) {
                 draft.set_permissions(metadata.permissions())?;
-                // Only root may change the owner. Otherwise the new file belongs to the agent's user.
+                // Only root may change the owner. Otherwise the new file belongs to the agent's
+                // user.
                 let _ = draft.copy_owner(&metadata);
             }
             draft.write(text.as_bytes())?;
@@ -116,8 +117,8 @@ fn write_error(action: &str, path: &Path, cause: &io::Error) -> HaproxyError {
     HaproxyError::Step("write", format!("cannot {action} {path}: {cause}"))
 }
 
-/// Renames `from` to `to`. A bind-mounted file, as container engines create for single files, cannot be
-/// replaced by a rename, so its content is overwritten instead.
+/// Renames `from` to `to`. A bind-mounted file, as container engines create for single files,
+/// cannot be replaced by a rename, so its content is overwritten instead.
 fn replace(from: &Path, to: &Path) -> io::Result<()> {
     match fs::rename(from, to) {
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {

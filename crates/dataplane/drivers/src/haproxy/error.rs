@@ -43,7 +43,8 @@ pub(super) enum HaproxyError {
     /// The HAProxy binary cannot be executed.
     #[error("{0} cannot be started: {1}")]
     Spawn(String, io::Error),
-    /// A verification, start or reload has failed for this reason. A HAProxy that ran before keeps running.
+    /// A verification, start or reload has failed for this reason. A HAProxy that ran before keeps
+    /// running.
     #[error("an HAProxy command failed: {0}")]
     Command(String),
     /// HAProxy is too old to be controlled over its socket.

@@ -53,9 +53,9 @@ use proxy::is_listener;
 pub use proxy::plane::status::haproxy::{HaproxyStatus, State};
 use routes::{Endpoint, Routes};
 
-/// Removes the ports at which HAProxy must not listen, and instances that announce their own ServicePort on the bind
-/// address, because HAProxy would connect to itself until it runs out of connections. A route with no other instances is
-/// removed.
+/// Removes the ports at which HAProxy must not listen, and instances that announce their own
+/// ServicePort on the bind address, because HAProxy would connect to itself until it runs out of
+/// connections. A route with no other instances is removed.
 fn without_self_loops(routes: &Routes, bind: IpAddr) -> Routes {
     let mut usable = routes.clone();
     for (port, route) in &routes.by_port {

@@ -48,7 +48,8 @@ enum Mode {
 }
 
 impl HaproxyPlane {
-    /// Creates the data plane for the address `bind`. The `reserved` ports are those of this process itself.
+    /// Creates the data plane for the address `bind`. The `reserved` ports are those of this
+    /// process itself.
     pub fn new(config: HaproxyConfig, bind: IpAddr, reserved: Vec<u16>, planes: &Planes) -> Self {
         let process = HaproxyProcess::new(config);
         let config = &process.config;

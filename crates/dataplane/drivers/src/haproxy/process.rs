@@ -1,8 +1,9 @@
 //! HAProxy's processes in both modes: discovery by the pid file, verification, start and hand-over.
 //!
-//! HAProxy is a daemon that outlives the agent. A pid file outlives its process, and process IDs are reused. A process
-//! therefore counts as HAProxy, and may receive signals, only if its command line has the agent's files. Only Linux
-//! provides this information. On other systems the state is unknown and no process receives signals.
+//! HAProxy is a daemon that outlives the agent. A pid file outlives its process, and process IDs
+//! are reused. A process therefore counts as HAProxy, and may receive signals, only if its command
+//! line has the agent's files. Only Linux provides this information. On other systems the state is
+//! unknown and no process receives signals.
 
 use std::{fs, path::Path, sync::Arc};
 
@@ -49,7 +50,8 @@ impl HaproxyProcess {
             let arguments = command_line_of(*pid);
             let (is_ours, has_exited) = (self.is_ours(*pid, &arguments), arguments.is_empty());
             if is_ours || has_exited {
-                // PID 1 of a container inherits every HAProxy and has to reap it. A daemon leads a group with its workers.
+                // PID 1 of a container inherits every HAProxy and has to reap it. A daemon leads a
+                // group with its workers.
                 self.orphans.watch(*pid);
             }
             is_ours
@@ -57,7 +59,8 @@ impl HaproxyProcess {
         pids
     }
 
-    /// Whether HAProxy runs; `None` if unknown. A configured reload command need not write a pid file.
+    /// Whether HAProxy runs; `None` if unknown. A configured reload command need not write a pid
+    /// file.
     pub(super) fn is_running(&self) -> Option<bool> {
         let is_known = self.config.reload_command.is_none() || self.config.pid_file.exists();
         (cfg!(target_os = "linux") && is_known).then(|| !self.pids().is_empty())
@@ -73,7 +76,8 @@ impl HaproxyProcess {
             && has_name(pid, &config.binary)
     }
 
-    /// Verifies `file`. A configured command that does not name the configuration file runs unchanged.
+    /// Verifies `file`. A configured command that does not name the configuration file runs
+    /// unchanged.
     pub(super) async fn verify(&self, file: &Path) -> Result<(), HaproxyError> {
         match &self.config.verify_command {
             Some(command) => {
@@ -86,8 +90,8 @@ impl HaproxyProcess {
         }
     }
 
-    /// Starts a daemon with the configuration file and these options, and returns when it listens. Running processes
-    /// hand over their ports and finish their connections.
+    /// Starts a daemon with the configuration file and these options, and returns when it listens.
+    /// Running processes hand over their ports and finish their connections.
     pub(super) async fn start(&self, options: &[&str]) -> Result<(), HaproxyError> {
         let config = &self.config;
         if let Some(command) = &config.reload_command {

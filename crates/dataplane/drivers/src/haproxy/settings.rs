@@ -20,8 +20,8 @@ pub struct HaproxyPools {
     pub tcp: u16,
 }
 
-/// Settings of the HAProxy data plane. Each field has the meaning of the environment variable in its
-/// comment.
+/// Settings of the HAProxy data plane. Each field has the meaning of the environment variable in
+/// its comment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HaproxyConfig {
     /// `SIDECAR_HAPROXY_MODE`, or derived from the other settings.

@@ -98,7 +98,8 @@ async fn connect(path: &Path) -> Result<UnixStream, SocketError> {
     }
 }
 
-/// Sends a command, and reads until the prompt or, outside an interactive session, to the end of the connection.
+/// Sends a command, and reads until the prompt or, outside an interactive session, to the end of
+/// the connection.
 async fn exchange(
     stream: &mut UnixStream,
     command: &str,

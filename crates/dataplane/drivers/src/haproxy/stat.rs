@@ -67,8 +67,8 @@ impl<'a> StatRow<'a> {
     }
 }
 
-/// Parses the ServicePort from the name of a proxy. The templates of Go Sidecar and the built-in one name
-/// proxies `<service>-<ServicePort>`.
+/// Parses the ServicePort from the name of a proxy. The templates of Go Sidecar and the built-in
+/// one name proxies `<service>-<ServicePort>`.
 pub(super) fn port_from_name(proxy: &str) -> Option<u16> {
     proxy.rsplit_once('-')?.1.parse().ok()
 }

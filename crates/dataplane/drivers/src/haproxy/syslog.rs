@@ -1,14 +1,16 @@
-//! Detection of a syslog receiver at 127.0.0.1:514. HAProxy sends a datagram there for each request, which is wasted
-//! time without one. The kernel's tables are read, because a probe would appear in the receiver's log.
+//! Detection of a syslog receiver at 127.0.0.1:514. HAProxy sends a datagram there for each
+//! request, which is wasted time without one. The kernel's tables are read, because a probe would
+//! appear in the receiver's log.
 //!
 //! The agent looks for a receiver every 5 s.
 //!
-//! It reloads HAProxy when one appears or disappears. In runtime mode, logging ends only when HAProxy has no connections or
-//! reloads for another reason. A receiver behind NAT is not detected.
+//! It reloads HAProxy when one appears or disappears. In runtime mode, logging ends only when
+//! HAProxy has no connections or reloads for another reason. A receiver behind NAT is not detected.
 
 use std::{fs, net::Ipv4Addr};
 
-/// Whether a UDP socket receives datagrams for 127.0.0.1:514; true if the system does not list its sockets.
+/// Whether a UDP socket receives datagrams for 127.0.0.1:514; true if the system does not list its
+/// sockets.
 pub(super) fn has_receiver() -> bool {
     let has = |table| fs::read_to_string(table).map(|table| lists_receiver(&table));
     has("/proc/net/udp").unwrap_or(true) || has("/proc/net/udp6").unwrap_or(false)

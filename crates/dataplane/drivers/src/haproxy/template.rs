@@ -178,8 +178,8 @@ impl<'a> InstanceAddresses<'a> {
         Self(places.collect())
     }
 
-    /// Returns the address of an instance for a ServicePort: the routed one, or the first matching port
-    /// of an unrouted instance.
+    /// Returns the address of an instance for a ServicePort: the routed one, or the first matching
+    /// port of an unrouted instance.
     fn find(&self, arguments: &[Value]) -> (Option<IpAddr>, Option<u16>) {
         let wanted = service_port(arguments).and_then(|port| u16::try_from(port).ok());
         let (Some(wanted), Some(instance)) = (wanted, arguments[1].downcast::<Instance>()) else {

@@ -8,8 +8,8 @@ use proxy::{
     traffic::{EndpointTraffic, Traffic},
 };
 
-/// Number and total milliseconds of responses, by backend and server. HAProxy reports only the mean time of the last
-/// 1,024 responses, so the times are accumulated here.
+/// Number and total milliseconds of responses, by backend and server. HAProxy reports only the mean
+/// time of the last 1,024 responses, so the times are accumulated here.
 pub(super) type ResponseTimeSums = HashMap<String, (u64, f64)>;
 
 /// Adds the servers in HAProxy's CSV table that have an address and a ServicePort.

@@ -170,8 +170,8 @@ pub fn try_detach(gossip_port: u16) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Returns a warning if an earlier agent seems to have left programs that this process cannot see, as in a container without
-/// the host's BPF file system.
+/// Returns a warning if an earlier agent seems to have left programs that this process cannot see,
+/// as in a container without the host's BPF file system.
 pub fn hidden_programs_warning(gossip_port: u16) -> Option<Problem> {
     if has_filesystem_type(Path::new(BPF_FILE_SYSTEM), BPF_FS_MAGIC)
         || !masquerade::exists(gossip_port)
@@ -202,7 +202,8 @@ pub fn hidden_programs_warning(gossip_port: u16) -> Option<Problem> {
     )
 }
 
-/// Whether this process could detach BPF programs. The BPF file system is read-only for many services.
+/// Whether this process could detach BPF programs. The BPF file system is read-only for many
+/// services.
 pub fn can_detach() -> bool {
     access(BPF_FILE_SYSTEM, Access::WRITE_OK) != Err(Errno::ROFS)
 }

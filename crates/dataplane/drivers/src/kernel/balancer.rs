@@ -92,8 +92,8 @@ impl Balancer {
         })
     }
 
-    /// Writes the routes that have changed. Returns their number, and the last error of the kernel. Rejected services are
-    /// not in the maps, and the next call tries again.
+    /// Writes the routes that have changed. Returns their number, and the last error of the kernel.
+    /// Rejected services are not in the maps, and the next call tries again.
     pub(super) fn update(
         &mut self,
         routes: &Arc<Routes>,
@@ -269,7 +269,8 @@ fn own_addresses() -> Option<BTreeSet<IpAddr>> {
     addresses.map(BTreeSet::from_iter).ok()
 }
 
-/// Whether this host reaches an address through a bridge. Docker drops the packets between its bridges.
+/// Whether this host reaches an address through a bridge. Docker drops the packets between its
+/// bridges.
 fn is_behind_bridge(ip: IpAddr) -> bool {
     source_towards(ip).is_some_and(|source| {
         let mut all = interfaces().into_iter();

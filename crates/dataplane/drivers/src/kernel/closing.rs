@@ -114,7 +114,8 @@ fn in_each_namespace(mut act: impl FnMut() -> io::Result<()>) -> io::Result<()> 
 /// Family and identity of a socket.
 type SocketIdentity = (u8, SocketId);
 
-/// Lists the sockets of this network namespace that the programs have connected, with their endpoints.
+/// Lists the sockets of this network namespace that the programs have connected, with their
+/// endpoints.
 fn list_redirected_sockets(
     sockets: &MapData,
     mut take: impl FnMut(ServiceEndpoint, SocketIdentity),

@@ -1,5 +1,5 @@
-//! The kernel as a data plane: keeps the programs attached, passes the routes to them, and closes the connections to dead
-//! endpoints.
+//! The kernel as a data plane: keeps the programs attached, passes the routes to them, and closes
+//! the connections to dead endpoints.
 
 use std::{
     collections::BTreeSet,

@@ -1,5 +1,5 @@
-//! Selection of the routes that the kernel can serve. The built-in proxy serves the others, each with a
-//! reason.
+//! Selection of the routes that the kernel can serve. The built-in proxy serves the others, each
+//! with a reason.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

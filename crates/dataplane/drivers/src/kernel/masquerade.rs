@@ -28,7 +28,8 @@ use proxy::nft::table_names::table_name;
 const CHAIN: &str = "postrouting";
 const SET: &str = "endpoints";
 const COMMENT: &str = "sidecar: connections from networks behind this host";
-/// Kinds of the interfaces that lead to other network namespaces of this machine, as the kernel names them in 16 bytes.
+/// Kinds of the interfaces that lead to other network namespaces of this machine, as the kernel
+/// names them in 16 bytes.
 const CONTAINER_INTERFACE_KINDS: [&[u8; 16]; 2] = [
     b"bridge\0\0\0\0\0\0\0\0\0\0",
     b"veth\0\0\0\0\0\0\0\0\0\0\0\0",

@@ -1,7 +1,8 @@
 //! Endpoints that have left their routes, and the treatment of their connections.
 //!
-//! Such an endpoint *lingers* while an alive or draining instance is at its address, or while its host runs without an
-//! agent: its connections continue. Otherwise it is *dead*: its connections are closed. **Invariant:** pure.
+//! Such an endpoint *lingers* while an alive or draining instance is at its address, or while its
+//! host runs without an agent: its connections continue. Otherwise it is *dead*: its connections
+//! are closed. **Invariant:** pure.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},

@@ -123,7 +123,8 @@ struct WrittenService {
 }
 
 impl BpfMaps {
-    /// Opens the maps that are pinned in `directory`, with the content that an earlier agent has left.
+    /// Opens the maps that are pinned in `directory`, with the content that an earlier agent has
+    /// left.
     pub(super) fn open(directory: &Path) -> Result<Self, MapError> {
         let mut tables = Self {
             services: Box::new(open(directory.join(SERVICES))?),

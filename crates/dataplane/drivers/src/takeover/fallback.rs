@@ -209,7 +209,8 @@ pub fn behind_fallback(planes: &Planes) -> (Planes, impl Future<Output = Option<
     (planes, forward)
 }
 
-/// Whether `new` redirects a TCP port that HAProxy or Envoy may serve. Before the first routes, it may serve any port.
+/// Whether `new` redirects a TCP port that HAProxy or Envoy may serve. Before the first routes, it
+/// may serve any port.
 fn has_new_redirection(old: &Routes, new: &Routes) -> bool {
     let was_direct = |port| {
         old.by_port
@@ -281,7 +282,8 @@ mod tests {
         serve(0);
         let (mut other, forward) = behind_fallback(&planes);
         tokio::spawn(forward);
-        // Port, its placement, milliseconds until the built-in proxy serves it and until the other one gets the view.
+        // Port, its placement, milliseconds until the built-in proxy serves it and until the other
+        // one gets the view.
         let steps = [
             (80, redirected, 100, 350),
             (80, direct, 100, 0),

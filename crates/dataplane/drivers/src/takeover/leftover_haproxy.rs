@@ -34,7 +34,8 @@ const CONFIG_BYTES_MAX: u64 = 64 << 20;
 /// Soft-stops leftover HAProxy processes, and blocks until their ports are free. Their connections
 /// continue. With `is_used`, the HAProxy of `config` is kept.
 pub(super) fn stop_leftovers(config: &HaproxyConfig, is_used: bool, bind: IpAddr) {
-    // Unlike `ns/net`, this file is visible for the processes of other users. Each namespace has its own inode.
+    // Unlike `ns/net`, this file is visible for the processes of other users. Each namespace has
+    // its own inode.
     let namespace = |pid: Pid| Some(fs::metadata(format!("/proc/{pid}/net/dev")).ok()?.ino());
     let own_namespace = namespace(rustix::process::getpid());
     let used = HaproxyProcess::new(config.clone());
@@ -69,7 +70,8 @@ pub(super) fn stop_leftovers(config: &HaproxyConfig, is_used: bool, bind: IpAddr
     }
 }
 
-/// Returns the last port of a process at the bind address, if it is a HAProxy that an agent left behind.
+/// Returns the last port of a process at the bind address, if it is a HAProxy that an agent left
+/// behind.
 fn leftover_port(
     pid: Pid,
     arguments: &[String],

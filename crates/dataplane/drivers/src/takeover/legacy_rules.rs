@@ -66,8 +66,8 @@ impl LegacyRules {
         })
     }
 
-    /// Lets the rules serve until the data plane is `ready`, and removes them after their last connection, or at once when
-    /// the host is `leaving` the cluster.
+    /// Lets the rules serve until the data plane is `ready`, and removes them after their last
+    /// connection, or at once when the host is `leaving` the cluster.
     pub async fn retire(
         self,
         views_rx: watch::Receiver<Arc<View>>,

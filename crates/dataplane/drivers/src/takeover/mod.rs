@@ -8,8 +8,8 @@
 //! When an agent starts, the previous agent's data planes serve until routing begins. Then:
 //! 1. With HAProxy or Envoy, BPF programs are detached. An earlier built-in proxy keeps its ports
 //!    temporarily: they are *lent* to it ([`fallback`]).
-//! 2. A HAProxy that is no longer configured is stopped ([`leftover_haproxy`]), unless the built-in proxy can
-//!    steer connections.
+//! 2. A HAProxy that is no longer configured is stopped ([`leftover_haproxy`]), unless the built-in
+//!    proxy can steer connections.
 //! 3. The built-in proxy gets the routes and unbinds the ports. Then HAProxy or Envoy gets the
 //!    routes.
 //! 4. When all serve the routes, a HAProxy that step 2 spared is stopped, and the agent is ready.
@@ -51,8 +51,8 @@ use crate::{
 };
 use proxy::plane::{Planes, Predecessor, Report};
 
-/// Time for the data plane to serve the first routes. After it, the agent counts as started; the data plane has
-/// logged its error by then.
+/// Time for the data plane to serve the first routes. After it, the agent counts as started; the
+/// data plane has logged its error by then.
 const FIRST_ROUTES_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long two data planes both serve a port, so that the old one can accept its last clients, and
 /// the new one can start the listeners that it has confirmed.
@@ -118,7 +118,8 @@ impl Takeover {
         ended
     }
 
-    /// Detaches the BPF programs that this agent does not drive, and reports a problem for as long as that fails.
+    /// Detaches the BPF programs that this agent does not drive, and reports a problem for as long
+    /// as that fails.
     async fn retire_programs(&self) {
         let mut reporter = Reporter::default();
         while let Err(problem) = self.detach_programs() {

@@ -1,5 +1,5 @@
-//! Agent side of the worker protocol: finds or starts a worker, sends it the routes, and receives its status and
-//! logs.
+//! Agent side of the worker protocol: finds or starts a worker, sends it the routes, and receives
+//! its status and logs.
 
 use std::{
     io,
@@ -458,7 +458,8 @@ async fn start_worker(
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()?;
-    // The worker closes its standard error once it serves. Any output before that is the reason of its failure.
+    // The worker closes its standard error once it serves. Any output before that is the reason of
+    // its failure.
     let mut error_output = String::new();
     if let Some(stderr) = child.stderr.take() {
         let mut stderr = stderr.take(STDERR_BYTES_MAX);

@@ -159,7 +159,8 @@ enum ExcludedPeer {
     Host,
 }
 
-/// The peers that earlier workers may have admitted: all hosts but the expelled ones, and the guests of that time. Pure.
+/// The peers that earlier workers may have admitted: all hosts but the expelled ones, and the
+/// guests of that time. Pure.
 #[derive(Debug)]
 struct AdmittedPeers(TunnelTrust);
 
@@ -197,7 +198,8 @@ impl AdmittedPeers {
     }
 }
 
-/// Search for the earlier workers that may have a tunnel of an excluded peer, and do not learn of its exclusion.
+/// Search for the earlier workers that may have a tunnel of an excluded peer, and do not learn of
+/// its exclusion.
 #[derive(Debug)]
 struct OldWorkerScan {
     gossip_port: u16,

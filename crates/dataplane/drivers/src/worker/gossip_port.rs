@@ -39,7 +39,8 @@ use tracing::debug;
 use super::socket;
 use net::linux::unix_socket::{receive_descriptors, send_descriptors};
 
-/// Time for which a worker without an agent accepts tunnels. Other hosts have declared this one dead by then.
+/// Time for which a worker without an agent accepts tunnels. Other hosts have declared this one
+/// dead by then.
 const LISTENER_HOLD_TIME: Duration = Duration::from_secs(120);
 /// Time for a worker to respond, and to start.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -170,7 +171,8 @@ impl GossipPort {
                 if let Some(retry) = self.retries.pending() {
                     return Err(retry);
                 }
-                // A worker closes the listener whenever an agent connects, and this may be another worker.
+                // A worker closes the listener whenever an agent connects, and this may be another
+                // worker.
                 self.is_shared = false;
                 self.sent_keys.clear();
                 match connect(self.port).await {
@@ -303,15 +305,16 @@ async fn serve_agent(
             }
             // `Listener` comes with a descriptor, and `NoListener` without one.
             (byte, descriptor) if byte <= Message::NoListener as u8 => *listener = descriptor,
-            // A tunnel for which this process had no descriptor left, or a message of a later version.
+            // A tunnel for which this process had no descriptor left, or a message of a later
+            // version.
             _ => {}
         }
     }
 }
 
-/// Accepts tunnels in place of the agent for [`LISTENER_HOLD_TIME`], and then closes the listener. Returns `None`
-/// at once if there is no listener. Cancelling it closes at most one tunnel, which its client
-/// reopens.
+/// Accepts tunnels in place of the agent for [`LISTENER_HOLD_TIME`], and then closes the listener.
+/// Returns `None` at once if there is no listener. Cancelling it closes at most one tunnel, which
+/// its client reopens.
 async fn accept_tunnels(listener: &mut Option<OwnedFd>, acceptor: &TunnelAcceptor) -> Option<()> {
     let own = TcpListener::from_std(listener.as_ref()?.try_clone().ok()?.into()).ok()?;
     let accepting = async {

@@ -1,4 +1,5 @@
-//! Queue of a worker's log lines for the agent that drives it. The latest lines are kept while no agent is connected.
+//! Queue of a worker's log lines for the agent that drives it. The latest lines are kept while no
+//! agent is connected.
 
 use std::{
     collections::VecDeque,

@@ -55,7 +55,8 @@ pub(super) enum FromWorker {
     Status(StatusChange),
     /// One log line, with its line end.
     Log(String),
-    /// State for the new worker. The sockets follow, the control socket first: see [`super::handover`].
+    /// State for the new worker. The sockets follow, the control socket first: see
+    /// [`super::handover`].
     HandOver(HandoverState),
     /// Reply to [`ToWorker::TakeCalls`].
     Calls(CallSample),

@@ -1,23 +1,26 @@
-//! Worker process of the built-in proxy. It outlives the agent: if the agent is killed, restarted or upgraded, no
-//! connection is closed or refused.
+//! Worker process of the built-in proxy. It outlives the agent: if the agent is killed, restarted
+//! or upgraded, no connection is closed or refused.
 //!
-//! The agent starts a worker from its own binary ([`driver`]) and sends it the routes over a Unix socket; the worker
-//! ([`serve`]) reports its counters. After the agent has exited, the worker keeps serving the last routes, and the
-//! next agent finds it by the name of its socket. The socket is abstract, so it belongs to the network namespace, as
-//! listeners do. Only one agent drives a worker at a time, the newest.
+//! The agent starts a worker from its own binary ([`driver`]) and sends it the routes over a Unix
+//! socket; the worker ([`serve`]) reports its counters. After the agent has exited, the worker
+//! keeps serving the last routes, and the next agent finds it by the name of its socket. The socket
+//! is abstract, so it belongs to the network namespace, as listeners do. Only one agent drives a
+//! worker at a time, the newest.
 //!
-//! If the binary or the settings have changed, the agent starts a new worker, which inherits the listening sockets,
-//! so that the ports stay open. The old worker exits after its last connection closes ([`handover`]). Until then it learns of
-//! expelled hosts and guests from the current one ([`exclusions`]).
+//! If the binary or the settings have changed, the agent starts a new worker, which inherits the
+//! listening sockets, so that the ports stay open. The old worker exits after its last connection
+//! closes ([`handover`]). Until then it learns of expelled hosts and guests from the current one
+//! ([`exclusions`]).
 //!
 //! Tunnels of other hosts arrive at the [`gossip_port`], which agent and worker share.
 //!
 //! Only Linux has abstract sockets. On other systems the built-in proxy runs in the agent.
 //!
-//! Alternatives were rejected: an agent that executes its successor, or passes its listeners to it, also keeps ports
-//! open, but closes connections and loses requests on persistent ones.
+//! Alternatives were rejected: an agent that executes its successor, or passes its listeners to it,
+//! also keeps ports open, but closes connections and loses requests on persistent ones.
 //!
-//! If the process cannot be started, the agent carries the connections itself, so a restart closes them.
+//! If the process cannot be started, the agent carries the connections itself, so a restart closes
+//! them.
 
 mod calls;
 mod driver;
@@ -66,7 +69,8 @@ pub struct Settings {
     /// Limit of open files of the agent, which a worker inherits at its start.
     #[serde(default)]
     pub open_files: usize,
-    /// Whether the agent may steer connections. A worker keeps the privileges of the agent that has started it.
+    /// Whether the agent may steer connections. A worker keeps the privileges of the agent that has
+    /// started it.
     #[serde(default)]
     pub can_steer: bool,
     /// Whether the agent may detach BPF programs. Its worker needs that privilege too, in case the

@@ -1,5 +1,5 @@
-//! Recorded messages of released versions, from `tests/vectors/worker`, and tests that both sides understand each
-//! other.
+//! Recorded messages of released versions, from `tests/vectors/worker`, and tests that both sides
+//! understand each other.
 
 use std::mem::discriminant;
 

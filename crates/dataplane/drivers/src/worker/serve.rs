@@ -1,4 +1,5 @@
-//! Worker side of the worker protocol: the data plane, its control socket, and the connection to the agent.
+//! Worker side of the worker protocol: the data plane, its control socket, and the connection to
+//! the agent.
 
 use std::{
     error::Error,
@@ -48,10 +49,11 @@ use sys::log::repeated_failure::RepeatedFailure;
 /// receives the log line.
 const PANIC_LOG_DELAY: Duration = Duration::from_millis(100);
 
-/// Runs a worker until it is stopped, or until it has handed over its ports and its last connection has closed.
+/// Runs a worker until it is stopped, or until it has handed over its ports and its last connection
+/// has closed.
 ///
-/// Standard input is the control socket or, with `takes_over`, a connection to the previous worker. Standard error is
-/// closed once the worker serves.
+/// Standard input is the control socket or, with `takes_over`, a connection to the previous worker.
+/// Standard error is closed once the worker serves.
 ///
 /// # Errors
 /// If the worker cannot start.
@@ -60,8 +62,8 @@ pub fn run(
     takes_over: bool,
     start_logging: fn(Level, LogFormat, LogQueue),
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
-    // A new session keeps out signals for the terminal or the process group of the agent. The call fails if this
-    // process already leads a session.
+    // A new session keeps out signals for the terminal or the process group of the agent. The call
+    // fails if this process already leads a session.
     let _ = rustix::process::setsid();
     // Executed as `/proc/self/exe`, the process would be named `exe`.
     rustix::thread::set_name(c"sidecar")?;
@@ -222,7 +224,8 @@ impl Worker {
         }
     }
 
-    /// Tells the previous worker when this one serves, and when the inherited routes no longer hold.
+    /// Tells the previous worker when this one serves, and when the inherited routes no longer
+    /// hold.
     fn notify_previous_worker(&self, previous: StdUnixStream) -> impl Future<Output = ()> + use<> {
         let mut status_rx = self.session.status_rx.clone();
         let mut views_rx = self.session.views_tx.subscribe();
@@ -325,12 +328,14 @@ fn stop_on_signals(shutdown: CancellationToken) -> io::Result<impl Future<Output
 }
 
 impl AgentSession {
-    /// Serves an agent until it disconnects. Returns the stream if a new worker requests the handover on it.
+    /// Serves an agent until it disconnects. Returns the stream if a new worker requests the
+    /// handover on it.
     async fn serve(self, stream: UnixStream) -> Option<UnixStream> {
         let (mut from, mut to) = stream.into_split();
         let hello = FromWorker::Hello(self.hello.clone());
         write(&mut to, &hello).await.ok()?;
-        // Complete a partly sent frame before the end, since the handover may follow on the same stream.
+        // Complete a partly sent frame before the end, since the handover may follow on the same
+        // stream.
         let end = CancellationToken::new();
         // Discard the calls counted before this agent connected, which would look like a spike.
         self.meters.take(false);
@@ -351,10 +356,12 @@ impl AgentSession {
         (!has_ended).then_some(stream)
     }
 
-    /// Executes the agent's commands until it disconnects (`false`) or a new worker requests the handover (`true`).
+    /// Executes the agent's commands until it disconnects (`false`) or a new worker requests the
+    /// handover (`true`).
     ///
-    /// An agent that stops or replaces this worker may be of a version that does not know the kernel's BPF programs, and
-    /// would leave them attached with old endpoints. If it knows them, it takes them over or detaches them.
+    /// An agent that stops or replaces this worker may be of a version that does not know the
+    /// kernel's BPF programs, and would leave them attached with old endpoints. If it knows them,
+    /// it takes them over or detaches them.
     async fn handle_commands(
         &self,
         from: &mut OwnedReadHalf,
@@ -394,7 +401,8 @@ impl AgentSession {
         }
     }
 
-    /// Sends log lines, calls and status changes until the connection is closed or `end` is cancelled.
+    /// Sends log lines, calls and status changes until the connection is closed or `end` is
+    /// cancelled.
     async fn send_updates(
         &self,
         to: &mut OwnedWriteHalf,

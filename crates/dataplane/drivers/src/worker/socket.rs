@@ -32,8 +32,8 @@ pub(super) enum SocketError {
     Other { name: String, error: io::Error },
 }
 
-/// Returns the abstract name of the socket, which is private to the network namespace and disappears with its
-/// listener.
+/// Returns the abstract name of the socket, which is private to the network namespace and
+/// disappears with its listener.
 pub(super) fn name(gossip_port: u16) -> String {
     format!("sidecar-proxy-{gossip_port}")
 }

@@ -81,7 +81,8 @@ impl KernelError {
 
     fn remedy(&self) -> &'static str {
         match self {
-            // The bind address is a loopback address if the agent lacks the privilege to add the configured one.
+            // The bind address is a loopback address if the agent lacks the privilege to add the
+            // configured one.
             Self::Bind(_) => {
                 "set SIDECAR_BIND_IP to a dedicated address such as 192.168.168.168, and restart the agent as root or \
                  with the capability NET_ADMIN"
@@ -177,7 +178,8 @@ impl KernelError {
     }
 }
 
-/// Limit of locked memory, if the kernel applies it to maps and the process has the capabilities to create them.
+/// Limit of locked memory, if the kernel applies it to maps and the process has the capabilities to
+/// create them.
 pub fn locked_memory_kib() -> Option<u64> {
     let effective = capabilities(None).ok()?.effective;
     let is_capable = effective.intersects(CapabilitySet::SYS_ADMIN | CapabilitySet::BPF)

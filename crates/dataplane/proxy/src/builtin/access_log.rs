@@ -1,5 +1,5 @@
-//! Access log: one JSON object per request, written to a file by a separate thread. A file that was moved away is
-//! opened again, which allows log rotation.
+//! Access log: one JSON object per request, written to a file by a separate thread. A file that was
+//! moved away is opened again, which allows log rotation.
 
 use std::{
     fs::{File, OpenOptions},

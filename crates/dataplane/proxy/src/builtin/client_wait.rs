@@ -237,7 +237,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn wait_follows_the_outlook_within_its_limits() {
         use InstanceAvailability::{Expected, None, Routed};
-        // The outlook at the start, after 0.5 s and after 5 s; whether the client retries, and after how many milliseconds.
+        // The outlook at the start, after 0.5 s and after 5 s; whether the client retries, and
+        // after how many milliseconds.
         for (decision, outlooks, expected) in [
             (GiveUp, [Expected; 3], (false, 0)),
             (RetryAfterPause, [None; 3], (true, 250)),

@@ -20,14 +20,15 @@ use tokio_util::sync::CancellationToken;
 use super::upstream::Upstream;
 use crate::lock;
 
-/// Time for an HTTP request to finish at a former address. New requests already go to the new one, and the first changes of a
-/// rotating name should fail none.
+/// Time for an HTTP request to finish at a former address. New requests already go to the new one,
+/// and the first changes of a rotating name should fail none.
 const REQUEST_GRACE: Duration = Duration::from_secs(15);
 
 /// Tells connections when to close.
 #[derive(Debug, Default)]
 pub(super) struct CloseSignals {
-    /// A signal for each instance in [`Routes::retained_instances`], and for each of [`Routes::homes`].
+    /// A signal for each instance in [`Routes::retained_instances`], and for each of
+    /// [`Routes::homes`].
     signals: Mutex<BTreeMap<u64, CancellationToken>>,
     /// [`Routes::former_addresses`].
     former_tx: watch::Sender<Arc<BTreeSet<(u64, IpAddr)>>>,

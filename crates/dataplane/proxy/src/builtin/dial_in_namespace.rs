@@ -1,4 +1,5 @@
-//! Network namespaces of the containers that the proxy reaches only from inside: see [`routes::Tunnels::namespaces`].
+//! Network namespaces of the containers that the proxy reaches only from inside: see
+//! [`routes::Tunnels::namespaces`].
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Mutex};
 

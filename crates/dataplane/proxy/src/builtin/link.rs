@@ -45,7 +45,8 @@ impl Link {
         self.socket().tcp()
     }
 
-    /// Calls [`set_socket_options`] for a new connection, unless it is in a tunnel that still has these options.
+    /// Calls [`set_socket_options`] for a new connection, unless it is in a tunnel that still has
+    /// these options.
     pub(super) fn set_options(&self, unheard_max: Option<Duration>) {
         let is_special = unheard_max.is_some();
         let lacks_defaults = match self {
@@ -66,8 +67,8 @@ impl Link {
         self.socket().abort();
     }
 
-    /// Returns whether an idle connection is fit for another request: open, and without unread data. Costs a system call
-    /// only if the socket seems to be readable.
+    /// Returns whether an idle connection is fit for another request: open, and without unread
+    /// data. Costs a system call only if the socket seems to be readable.
     pub(super) fn is_reusable(&self) -> bool {
         match self {
             Self::Tcp(stream) => is_blocked(&stream.try_read(&mut [0])),
@@ -111,7 +112,8 @@ impl<'a> Socket<'a> {
         }
     }
 
-    /// Takes as many bytes as possible without waiting. Only [`Self::poll_flush`] ensures that they are sent.
+    /// Takes as many bytes as possible without waiting. Only [`Self::poll_flush`] ensures that they
+    /// are sent.
     pub(super) fn try_write(self, bytes: &[u8]) -> io::Result<usize> {
         let written = match self {
             Self::Tcp(stream) => stream.try_write(bytes),
@@ -160,7 +162,8 @@ impl<'a> Socket<'a> {
         match self {
             Self::Tcp(stream) => {
                 Poll::Ready(match SockRef::from(stream).shutdown(Shutdown::Write) {
-                    // The peer is gone already. An error that matters appears in the other direction.
+                    // The peer is gone already. An error that matters appears in the other
+                    // direction.
                     Err(error) if error.kind() == ErrorKind::NotConnected => Ok(()),
                     result => result,
                 })
@@ -198,8 +201,9 @@ impl<'a> Socket<'a> {
         }
     }
 
-    /// Acknowledges at once what was received. A sender that sends the rest of a message separately may wait for that
-    /// (Nagle's algorithm), and the kernel delays it by 40 ms on a connection that has had earlier requests.
+    /// Acknowledges at once what was received. A sender that sends the rest of a message separately
+    /// may wait for that (Nagle's algorithm), and the kernel delays it by 40 ms on a connection
+    /// that has had earlier requests.
     pub(super) fn acknowledge(self) {
         match self {
             #[cfg(target_os = "linux")]

@@ -1,5 +1,5 @@
-//! Counters of calls: by ServicePort and source, and by instance. A connection looks its meter up once, so a request costs a
-//! few additions.
+//! Counters of calls: by ServicePort and source, and by instance. A connection looks its meter up
+//! once, so a request costs a few additions.
 //!
 //! A reading resets the meters, and removes those that nothing uses any more.
 
@@ -55,7 +55,8 @@ struct AllMeters {
     instances: Mutex<Vec<(InstanceName, Arc<Meter>)>>,
     /// Counters of refused connections, one for each connected stand-in.
     refusals: Mutex<Vec<Weak<Mutex<RefusedConnections>>>>,
-    /// Whether to look up the control groups of this host's clients, which costs a system call for each connection.
+    /// Whether to look up the control groups of this host's clients, which costs a system call for
+    /// each connection.
     has_host_network: AtomicBool,
 }
 

@@ -1,4 +1,5 @@
-//! Steering, redirection and stand-ins on systems other than Linux, whose agents ask for none of them.
+//! Steering, redirection and stand-ins on systems other than Linux, whose agents ask for none of
+//! them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,5 @@
-//! The built-in proxy as a [`Plane`]: it applies routes, publishes its status, and hands its ports over.
+//! The built-in proxy as a [`Plane`]: it applies routes, publishes its status, and hands its ports
+//! over.
 
 use std::{
     net::IpAddr,
@@ -43,7 +44,8 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 /// response that asks it to reconnect.
 const IDLE_CLOSE_DELAY: Duration = Duration::from_millis(500);
 
-/// Hand-over of listening sockets from one plane to the next, so that the ports are never closed in between.
+/// Hand-over of listening sockets from one plane to the next, so that the ports are never closed in
+/// between.
 #[derive(Debug)]
 pub struct ListenerHandover {
     /// Sockets that already listen on the bind address. Those that the first routes do not use are
@@ -52,7 +54,8 @@ pub struct ListenerHandover {
     /// Receives the sockets when the plane stops, unless this host leaves the cluster. The plane
     /// then runs until its last connection closes, however long that takes.
     pub successor_tx: oneshot::Sender<Listeners>,
-    /// Cancelled when the successor has opened its own sockets for the ports that are steered or redirected.
+    /// Cancelled when the successor has opened its own sockets for the ports that are steered or
+    /// redirected.
     pub successor_ready: CancellationToken,
     /// Cancelled when this plane's last routes are out of date. Idle client connections are then
     /// closed, so that their next request goes to the successor.
@@ -63,8 +66,8 @@ pub struct ListenerHandover {
     pub stop: CancellationToken,
 }
 
-/// The built-in proxy in this process. At its end all listeners close at once, and connections have the drain timeout
-/// to finish.
+/// The built-in proxy in this process. At its end all listeners close at once, and connections have
+/// the drain timeout to finish.
 #[derive(Debug)]
 pub struct BuiltinPlane {
     shared: Arc<ProxyState>,
@@ -176,7 +179,8 @@ impl BuiltinPlane {
         }
     }
 
-    /// Serves each open port at this address too, if the machine has it. For a plane without a hand-over.
+    /// Serves each open port at this address too, if the machine has it. For a plane without a
+    /// hand-over.
     #[must_use]
     pub fn with_secondary_address(mut self, twin_bind: IpAddr) -> Self {
         self.ports.secondary_bind = Some(twin_bind);

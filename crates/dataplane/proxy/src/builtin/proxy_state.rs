@@ -109,8 +109,8 @@ impl ProxyState {
         }
     }
 
-    /// Client address to report to an endpoint of `port`. A program on this host connects from the bind address,
-    /// which every host has, so the cluster address is reported instead.
+    /// Client address to report to an endpoint of `port`. A program on this host connects from the
+    /// bind address, which every host has, so the cluster address is reported instead.
     pub(super) fn client_address(&self, client: IpAddr, port: &ServedPort) -> IpAddr {
         // The sockets of stand-ins serve both address families.
         let client = client.to_canonical();
@@ -138,7 +138,8 @@ impl ProxyState {
         self.crowded_ports.load(Relaxed) > 0
     }
 
-    /// Admits a UDP session for the service port or instance at `address`: see [`SessionBudget::admit`].
+    /// Admits a UDP session for the service port or instance at `address`: see
+    /// [`SessionBudget::admit`].
     pub(super) fn admit_session(&self, address: SocketAddr) -> Option<SessionSlot> {
         let now = Instant::now();
         let ports = self.local_ports.range(now);

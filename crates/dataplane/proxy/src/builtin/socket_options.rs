@@ -5,28 +5,31 @@ use std::{io, time::Duration};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{net::TcpStream, time::timeout};
 
-/// TCP keep-alive: idle time before the first probe, and interval between probes. After several unanswered probes (9
-/// on Linux) the connection fails.
+/// TCP keep-alive: idle time before the first probe, and interval between probes. After several
+/// unanswered probes (9 on Linux) the connection fails.
 const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(60))
     .with_interval(Duration::from_secs(10));
-/// TCP keep-alive of a connection to an endpoint that has a request or has left the routes: a vanished host is detected
-/// within 17 s. The probes span 9 s, so that one is answered after an outage of 8 s.
+/// TCP keep-alive of a connection to an endpoint that has a request or has left the routes: a
+/// vanished host is detected within 17 s. The probes span 9 s, so that one is answered after an
+/// outage of 8 s.
 pub(super) const KEEPALIVE_SHORT: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(5))
     .with_interval(Duration::from_secs(3))
     .with_retries(4);
 
-/// Idle time after which a pooled connection returns to [`KEEPALIVE`]: before its first probe of [`KEEPALIVE_SHORT`], but not
-/// between the requests of a busy pool, which would cost system calls.
+/// Idle time after which a pooled connection returns to [`KEEPALIVE`]: before its first probe of
+/// [`KEEPALIVE_SHORT`], but not between the requests of a busy pool, which would cost system calls.
 pub(super) const KEEPALIVE_RELAX_DELAY: Duration = Duration::from_secs(2);
 
-/// Time after which the endpoint's host is watched for a request that can be repeated: see [`watch_host`].
+/// Time after which the endpoint's host is watched for a request that can be repeated: see
+/// [`watch_host`].
 pub(super) const HOST_WATCH_DELAY: Duration = Duration::from_millis(300);
-/// Time without an acknowledgement from a watched host after which the request goes to another endpoint.
+/// Time without an acknowledgement from a watched host after which the request goes to another
+/// endpoint.
 const HOST_WATCH_USER_TIMEOUT: Duration = Duration::from_millis(500);
-/// The shortest keep-alive times of the kernel: a vanished host that has acknowledged a request is detected within 2
-/// s.
+/// The shortest keep-alive times of the kernel: a vanished host that has acknowledged a request is
+/// detected within 2 s.
 const KEEPALIVE_HOST_WATCH: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(1))
     .with_interval(Duration::from_secs(1));
@@ -46,8 +49,9 @@ pub(super) fn set_socket_options(stream: &TcpStream, unheard_max: Option<Duratio
     set_user_timeout(stream, unheard_max);
 }
 
-/// Makes a connection fail early when the endpoint's host acknowledges nothing, until [`set_socket_options`] is called
-/// again. A slow endpoint is not affected: its kernel acknowledges.
+/// Makes a connection fail early when the endpoint's host acknowledges nothing, until
+/// [`set_socket_options`] is called again. A slow endpoint is not affected: its kernel
+/// acknowledges.
 pub(super) fn watch_host(stream: &TcpStream) {
     set_keepalive(stream, &KEEPALIVE_HOST_WATCH);
     set_user_timeout(stream, Some(HOST_WATCH_USER_TIMEOUT));
@@ -59,9 +63,9 @@ pub(super) fn set_keepalive(stream: &TcpStream, keepalive: &TcpKeepalive) {
     }
 }
 
-/// Makes a connection fail when the peer accepts no data for `unheard_max` (`TCP_USER_TIMEOUT`); `None` is the
-/// system's default, on Linux some 15 minutes. A vanished peer acknowledges nothing. A peer that does not read looks
-/// the same as soon as more was sent than its receive buffer holds.
+/// Makes a connection fail when the peer accepts no data for `unheard_max` (`TCP_USER_TIMEOUT`);
+/// `None` is the system's default, on Linux some 15 minutes. A vanished peer acknowledges nothing.
+/// A peer that does not read looks the same as soon as more was sent than its receive buffer holds.
 pub(super) fn set_user_timeout(stream: &TcpStream, unheard_max: Option<Duration>) {
     #[cfg(target_os = "linux")]
     if let Err(error) = SockRef::from(stream).set_tcp_user_timeout(unheard_max) {

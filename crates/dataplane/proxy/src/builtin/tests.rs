@@ -60,7 +60,8 @@ fn free_address() -> SocketAddr {
         // Only Linux can bind all of 127.0.0.0/8, so tests share one address elsewhere.
         return free_port(Ipv4Addr::LOCALHOST.into());
     }
-    // nextest runs each test in its own process, so the counter alone would give all of them the same address.
+    // nextest runs each test in its own process, so the counter alone would give all of them the
+    // same address.
     let block = std::process::id() % BLOCKS;
     let offset = block * 256 + u32::from(NEXT.fetch_add(1, Relaxed));
     free_port(Ipv4Addr::from_bits(NETWORK.to_bits() + offset).into())

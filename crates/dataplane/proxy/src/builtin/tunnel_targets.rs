@@ -22,7 +22,8 @@ impl TunnelTargets {
         lock(&self.0).get(&tag).cloned()
     }
 
-    /// Addresses of the TCP targets whose streams have carried data. The order changes only with the targets.
+    /// Addresses of the TCP targets whose streams have carried data. The order changes only with
+    /// the targets.
     pub(super) fn used_addresses(&self) -> Vec<SocketAddr> {
         let targets = lock(&self.0);
         let called = targets.values().filter(|(protocol, upstream)| {

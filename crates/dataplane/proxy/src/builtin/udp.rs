@@ -1,15 +1,15 @@
 //! Relay of one UDP ServicePort.
 //!
-//! All datagrams of a client's address and port form a session with one endpoint, until the session is idle or the
-//! endpoint leaves the route. If an endpoint's host reports that the port is closed, another endpoint gets the session,
-//! beginning with the refused datagrams.
+//! All datagrams of a client's address and port form a session with one endpoint, until the session
+//! is idle or the endpoint leaves the route. If an endpoint's host reports that the port is closed,
+//! another endpoint gets the session, beginning with the refused datagrams.
 //!
 //! The number of sessions has a limit: see [`super::limits::udp_sessions`].
 //!
 //! One task receives the datagrams of clients, and one task per session the replies.
 //!
-//! Sessions may use half of the proxy's connections and half of the host's ports. Beyond that, the busiest port drops its
-//! longest-idle session.
+//! Sessions may use half of the proxy's connections and half of the host's ports. Beyond that, the
+//! busiest port drops its longest-idle session.
 
 use std::{
     cell::RefCell,
@@ -185,7 +185,8 @@ impl ServiceSocket {
     }
 }
 
-/// Allows this host and routers to fragment datagrams: the relay cannot send them again in smaller parts.
+/// Allows this host and routers to fragment datagrams: the relay cannot send them again in smaller
+/// parts.
 fn allow_fragments(socket: &UdpSocket) {
     #[cfg(target_os = "linux")]
     {
@@ -200,7 +201,8 @@ fn allow_fragments(socket: &UdpSocket) {
     let _ = socket;
 }
 
-/// Sets [`SOCKET_BUFFER_BYTES`]. Without the privilege `CAP_NET_ADMIN`, the system's maximum applies.
+/// Sets [`SOCKET_BUFFER_BYTES`]. Without the privilege `CAP_NET_ADMIN`, the system's maximum
+/// applies.
 fn enlarge_buffers(socket: &UdpSocket) {
     #[cfg(target_os = "linux")]
     {
@@ -396,8 +398,8 @@ impl UdpSession {
         Some(lock(&self.target).as_ref()?.association.clone())
     }
 
-    /// Returns whether the client may use the endpoint that was just selected. The route may have turned private since
-    /// its datagram arrived.
+    /// Returns whether the client may use the endpoint that was just selected. The route may have
+    /// turned private since its datagram arrived.
     fn may_proceed(&self, port: &ServedPort, shared: &ProxyState) -> bool {
         self.is_admitted || !port.gate.is_private() || admit(self.origin, port, shared)
     }
@@ -425,8 +427,8 @@ impl UdpSession {
         true
     }
 
-    /// Replaces an endpoint that has refused datagrams, and sends them to the next one. Returns `false` if there is
-    /// none.
+    /// Replaces an endpoint that has refused datagrams, and sends them to the next one. Returns
+    /// `false` if there is none.
     fn fail_over(
         &self,
         port: &ServedPort,
@@ -456,7 +458,8 @@ impl UdpSession {
 struct Association {
     transport: DatagramTransport,
     endpoint: SelectedEndpoint,
-    /// Cancelled when [`Self::send`] fails because of a refusal, which the system reports only once.
+    /// Cancelled when [`Self::send`] fails because of a refusal, which the system reports only
+    /// once.
     refused: CancellationToken,
 }
 
@@ -532,7 +535,8 @@ impl Association {
     }
 }
 
-/// Sends a datagram to an instance. It counts as refused if the container has gone, whoever has the address now.
+/// Sends a datagram to an instance. It counts as refused if the container has gone, whoever has the
+/// address now.
 pub(super) fn send(
     socket: &UdpSocket,
     instance: Destination,
@@ -696,7 +700,8 @@ impl ReplyRelay {
         }
     }
 
-    /// Waits for one reply and passes it on. Fails if there is none, or if the endpoint has refused a datagram. Cancel safe.
+    /// Waits for one reply and passes it on. Fails if there is none, or if the endpoint has refused
+    /// a datagram. Cancel safe.
     async fn pass_reply(&self, association: &Association) -> io::Result<()> {
         let pass = |reply: &[u8]| {
             self.session.seat.touch(Instant::now());

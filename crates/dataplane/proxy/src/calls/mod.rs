@@ -1,7 +1,7 @@
 //! Calls of this host's clients, by service and source, in one format for all data planes.
 //!
-//! A call is a request, a connection in mode tcp, or a UDP session. The data plane of the client's host counts it, once:
-//! retries and the receiver of a tunnel add nothing.
+//! A call is a request, a connection in mode tcp, or a UDP session. The data plane of the client's
+//! host counts it, once: retries and the receiver of a tunnel add nothing.
 //!
 //! A call counts as at most one error. Each data plane reports which kinds of errors it cannot
 //! detect.
@@ -99,7 +99,8 @@ impl InstanceName {
         Some(Self::from_endpoint(route, endpoint))
     }
 
-    /// Returns the instance that has received the calls to an address between two readings with these routes.
+    /// Returns the instance that has received the calls to an address between two readings with
+    /// these routes.
     pub fn between_readings(
         routes: [&Routes; 2],
         (protocol, port): PortKey,
@@ -134,7 +135,8 @@ pub enum Source {
     Address {
         /// Address of the client.
         ip: IpAddr,
-        /// Time of its last new connection. Another container may have the address before and after.
+        /// Time of its last new connection. Another container may have the address before and
+        /// after.
         connected: SystemTime,
     },
     /// Processes in the cgroup (v2) with this ID.

@@ -97,8 +97,8 @@ impl<K: RoutingSource> Topology<K> {
         Ok(way)
     }
 
-    /// Returns the interface with this index; `None` if no client can be behind it. `host` is the address of this host in
-    /// the cluster.
+    /// Returns the interface with this index; `None` if no client can be behind it. `host` is the
+    /// address of this host in the cluster.
     pub(super) fn interface(
         &mut self,
         index: u32,

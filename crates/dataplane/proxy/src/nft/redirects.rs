@@ -199,7 +199,8 @@ impl Redirects {
     /// this table's ports.
     fn is_needed_now(&self) -> bool {
         let tables = tables_with_chain("nat");
-        // The table of a predecessor, whose connections may need it, or one that a firewall has restored from a file.
+        // The table of a predecessor, whose connections may need it, or one that a firewall has
+        // restored from a file.
         if tables.contains(&self.name) {
             return true;
         }
@@ -248,8 +249,8 @@ impl Redirects {
     }
 }
 
-/// Returns whether packets to ports of `bind` can be redirected. That needs a privilege, and an address that programs of
-/// this host do not use themselves.
+/// Returns whether packets to ports of `bind` can be redirected. That needs a privilege, and an
+/// address that programs of this host do not use themselves.
 pub fn can_redirect(bind: IpAddr, gossip_port: u16) -> bool {
     if bind.is_unspecified() || bind.is_loopback() {
         return false;
@@ -323,7 +324,8 @@ fn forget_stale_flows(bind: IpAddr, targets: &RedirectTargets) {
     }
 }
 
-/// Returns the names of the tables, of any family, with a base chain of this type. None without the privilege.
+/// Returns the names of the tables, of any family, with a base chain of this type. None without the
+/// privilege.
 fn tables_with_chain(chain_type: &str) -> Vec<String> {
     let mut tables = Vec::new();
     let _ = chains::list(&mut |chain| {

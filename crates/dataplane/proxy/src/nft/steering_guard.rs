@@ -65,7 +65,8 @@ impl SteeringGuard {
         self.check();
     }
 
-    /// Guards the ports that have become contested, and repairs the table after changes by other programs.
+    /// Guards the ports that have become contested, and repairs the table after changes by other
+    /// programs.
     pub(super) fn check(&mut self) {
         self.find_contested();
         let Some(table) = &mut self.table else {

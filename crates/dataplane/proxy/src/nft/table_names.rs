@@ -5,8 +5,8 @@ pub fn table_name(gossip_port: u16) -> String {
     format!("sidecar_{gossip_port}")
 }
 
-/// Comment for the rules of a proxy. The process ID tells its table from that of a successor, whose rules and elements may
-/// be the same.
+/// Comment for the rules of a proxy. The process ID tells its table from that of a successor, whose
+/// rules and elements may be the same.
 pub fn owner_comment() -> String {
     format!("sidecar: service ports of proxy {}", std::process::id())
 }

@@ -1,4 +1,5 @@
-//! Counters of the data planes. They are read on demand and outside of the loop, unlike the reports.
+//! Counters of the data planes. They are read on demand and outside of the loop, unlike the
+//! reports.
 
 use std::fmt::Debug;
 

@@ -1,7 +1,8 @@
 //! Contract of all data planes, and the loop that drives each of them.
 //!
-//! A data plane implements [`Plane`], and the agent passes it to [`Planes::drive`]. Readiness, confirmations of routes,
-//! the API and the page read its [`Report`] and need no knowledge of its kind.
+//! A data plane implements [`Plane`], and the agent passes it to [`Planes::drive`]. Readiness,
+//! confirmations of routes, the API and the page read its [`Report`] and need no knowledge of its
+//! kind.
 //!
 //! Data planes that share the ports of a host run side by side, such as the kernel and the built-in
 //! proxy. Each gets all views and selects its routes. Each has its own task, so a slow reload of
@@ -30,21 +31,22 @@ pub use self::{
     status::PlaneDetail,
 };
 
-/// Time at which a data plane needs a check, if it cannot wait for the regular one. An earlier check
-/// replaces the request.
+/// Time at which a data plane needs a check, if it cannot wait for the regular one. An earlier
+/// check replaces the request.
 pub type NextCheck = Option<Instant>;
 
-/// A data plane. The loop calls one method at a time, lets it complete, and then publishes the report.
+/// A data plane. The loop calls one method at a time, lets it complete, and then publishes the
+/// report.
 pub trait Plane: Send + 'static {
     /// Name of the data plane. It keys its report and appears in its problems.
     const NAME: &'static str;
 
-    /// Brings the data plane to the newest view, whose routes may be unchanged. The routes of an earlier agent stay in
-    /// force until the first call.
+    /// Brings the data plane to the newest view, whose routes may be unchanged. The routes of an
+    /// earlier agent stay in force until the first call.
     fn apply(&mut self, view: &Arc<View>) -> impl Future<Output = NextCheck> + Send;
 
-    /// Compares the data plane with the last view, repairs it, and retries failed steps. Checks begin at the start,
-    /// when there may be no view yet.
+    /// Compares the data plane with the last view, repairs it, and retries failed steps. Checks
+    /// begin at the start, when there may be no view yet.
     fn check(&mut self) -> impl Future<Output = NextCheck> + Send;
 
     /// Stops controlling the data plane. Unless this host is `leaving` the cluster, the next agent
@@ -59,7 +61,8 @@ pub trait Plane: Send + 'static {
         None
     }
 
-    /// Waits for an event of the data plane itself, such as a confirmation by its process. Must be cancel safe.
+    /// Waits for an event of the data plane itself, such as a confirmation by its process. Must be
+    /// cancel safe.
     fn event(&mut self) -> impl Future<Output = NextCheck> + Send {
         std::future::pending()
     }
@@ -99,7 +102,8 @@ pub struct Planes {
     pub views_rx: watch::Receiver<Arc<View>>,
     /// Newest report of each data plane.
     pub reports: Reports,
-    /// Cancelled when the data planes of earlier agents have released the ports. No view is applied before.
+    /// Cancelled when the data planes of earlier agents have released the ports. No view is applied
+    /// before.
     pub ports_released: CancellationToken,
     /// Cancelled before `shutdown` when this host leaves the cluster.
     pub leaving: CancellationToken,
@@ -125,7 +129,8 @@ impl Planes {
         }
     }
 
-    /// Publishes the first report of `plane`, and returns the task that drives it until the shutdown.
+    /// Publishes the first report of `plane`, and returns the task that drives it until the
+    /// shutdown.
     pub fn drive<P: Plane>(&self, plane: P) -> impl Future<Output = ()> + Send + use<P> {
         self.reports.register(P::NAME, plane.counters());
         self.reports.publish(P::NAME, plane.report());
@@ -180,7 +185,8 @@ impl Planes {
                 }
             }
         }
-        // A data plane that does not follow the departure keeps serving its last routes until the shutdown.
+        // A data plane that does not follow the departure keeps serving its last routes until the
+        // shutdown.
         self.shutdown.cancelled().await;
         plane.end(self.leaving.is_cancelled()).await;
     }

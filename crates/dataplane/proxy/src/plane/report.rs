@@ -83,7 +83,8 @@ impl Report {
 pub struct ServedRoutes {
     /// Number of the newest routes that are in force; 0 while there are none.
     pub routes: u64,
-    /// ServicePorts of these routes that are not served, such as those at which another program listens.
+    /// ServicePorts of these routes that are not served, such as those at which another program
+    /// listens.
     pub missing_ports: BTreeSet<PortKey>,
     /// Instances of these routes that are not served, by host and ID.
     pub missing_instances: BTreeSet<(String, String)>,
@@ -191,7 +192,8 @@ impl Reports {
             })
     }
 
-    /// Returns the routes that all data planes serve. Without a data plane, all routes count as served.
+    /// Returns the routes that all data planes serve. Without a data plane, all routes count as
+    /// served.
     pub fn served(&self) -> ServedRoutes {
         let mut all = ServedRoutes {
             routes: u64::MAX,
@@ -206,7 +208,8 @@ impl Reports {
         all
     }
 
-    /// Returns the calls of all data planes since the last reading, and the reason if one of them cannot be read.
+    /// Returns the calls of all data planes since the last reading, and the reason if one of them
+    /// cannot be read.
     pub async fn take_calls(&self, reading: ReadingContext<'_>) -> (CallSample, Option<String>) {
         let (counters, mut calls, mut trouble) = (self.counters(), CallSample::default(), None);
         let readings = counters.iter().map(|counters| counters.take_calls(reading));

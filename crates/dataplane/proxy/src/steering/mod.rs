@@ -2,7 +2,8 @@
 //! to a socket that is bound to a different port. So processes and containers on this host can
 //! always listen on that port number, and no packet needs NAT.
 //!
-//! The program is attached for as long as the [`Steering`] lives, and ends with its process. Nothing is pinned.
+//! The program is attached for as long as the [`Steering`] lives, and ends with its process.
+//! Nothing is pinned.
 //!
 //! All sockets share one port number, which the kernel chooses. Each still has its own listen
 //! queue, so a busy service delays no other.

@@ -181,7 +181,8 @@ impl ComposeFiles {
         matches!(&self.selection, FileSelection::Variable(listed) if listed.iter().any(is_target))
     }
 
-    /// Whether the user has an override file that Compose finds by default. Compose reads only one such file.
+    /// Whether the user has an override file that Compose finds by default. Compose reads only one
+    /// such file.
     pub fn has_default_override(&self) -> bool {
         self.selection == FileSelection::DefaultNames && self.user_files.len() > 1
     }
@@ -203,7 +204,8 @@ impl ComposeFiles {
             || (Self::is_default_name(&target.path) && self.has_only_main_file())
     }
 
-    /// Returns a warning if Compose finds the file of another project in place of this one, as after a change of the name.
+    /// Returns a warning if Compose finds the file of another project in place of this one, as
+    /// after a change of the name.
     pub fn shadowed_override_warning(&self, target: &OverrideFile) -> Option<Problem> {
         if self.selection != FileSelection::DefaultNames || Self::is_default_name(&target.path) {
             return None;

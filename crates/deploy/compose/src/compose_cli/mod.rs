@@ -50,8 +50,8 @@ pub struct Compose {
     pub(crate) inputs: Option<Vec<String>>,
     /// The `--profile` flags of the commands that the user is advised to run.
     pub profiles: BTreeSet<String>,
-    /// Whether `--no-deps` gives a container another hash than a plain `up` expects. Such a version also recreates all
-    /// dependents of a recreated service.
+    /// Whether `--no-deps` gives a container another hash than a plain `up` expects. Such a version
+    /// also recreates all dependents of a recreated service.
     pub hashes_dependencies: bool,
 }
 
@@ -118,7 +118,8 @@ impl Compose {
         Ok(project)
     }
 
-    /// Returns the variables that Compose has for a project in this directory. Only the `wanted` ones are certain to be right.
+    /// Returns the variables that Compose has for a project in this directory. Only the `wanted`
+    /// ones are certain to be right.
     pub async fn variables(&self, directory: &Path, wanted: &[&str]) -> Variables {
         let mut variables = Variables {
             env_files: self.env_files.clone(),
@@ -130,7 +131,8 @@ impl Compose {
             return variables;
         }
 
-        // Compose gets an empty project, since `COMPOSE_FILE` may name an override file that does not exist yet.
+        // Compose gets an empty project, since `COMPOSE_FILE` may name an override file that does
+        // not exist yet.
         let empty = br#"{"name": "empty", "services": {}}"#;
         let directory = format!(
             "--project-directory={}",
@@ -144,7 +146,8 @@ impl Compose {
         variables
     }
 
-    /// Returns the services that `up` starts by itself, and those that it starts with these profiles.
+    /// Returns the services that `up` starts by itself, and those that it starts with these
+    /// profiles.
     pub async fn active_services(
         &self,
         project: &Project,
@@ -164,7 +167,8 @@ impl Compose {
         if let Ok(listed) = self.output(question, &line, &[]).await {
             active.extend(listed.lines().map(str::to_owned));
         } else {
-            // A service requires one of an inactive profile, which only the override file makes valid.
+            // A service requires one of an inactive profile, which only the override file makes
+            // valid.
             const NAME: &str = "COMPOSE_PROFILES";
             let variables = self.variables(&files.directory, &[NAME]).await;
             let listed = variables.get(NAME).unwrap_or_default();
@@ -256,7 +260,8 @@ impl Compose {
         let output = match within_timeout(line.command(), &[]).await {
             Ok(output) => output,
             Err(cause) => {
-                // Profiles may exclude each other. Then the project has to be valid only with the active ones.
+                // Profiles may exclude each other. Then the project has to be valid only with the
+                // active ones.
                 let active = self.with(files).with(["config", "--quiet"]);
                 run(&active, &[]).await.map_err(|_| cause)?;
                 within_timeout(line.with(["--no-consistency"]).command(), &[]).await?

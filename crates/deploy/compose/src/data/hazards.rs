@@ -1,8 +1,9 @@
 //! Finds risks of data loss by comparing where a service's data is now with where the plan puts it.
 //!
 //! Traffic can move in three directions: from another host to this one, between two mount sources
-//! on this host, and away from this host. In the first two cases, [`copy_defect`] checks the destination.
-//! In the third, the other host has already checked it, and the service's home records the result.
+//! on this host, and away from this host. In the first two cases, [`copy_defect`] checks the
+//! destination. In the third, the other host has already checked it, and the service's home records
+//! the result.
 
 use std::{
     path::{Path, PathBuf},

@@ -1,10 +1,11 @@
 //! Orders one host's steps and groups them into batches. Does no I/O.
 //!
-//! [`DependencyGraph::next`] decides the order. Replacements that are ready at the same time share a step,
-//! unless one service calls the other or memory is short.
+//! [`DependencyGraph::next`] decides the order. Replacements that are ready at the same time share
+//! a step, unless one service calls the other or memory is short.
 //!
-//! Servers of the same application may be *backups* of each other behind a load balancer, as `blue` and `green` are. They are never
-//! stopped together, and one that is down comes back before another stops.
+//! Servers of the same application may be *backups* of each other behind a load balancer, as `blue`
+//! and `green` are. They are never stopped together, and one that is down comes back before another
+//! stops.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -140,7 +141,8 @@ fn can_run_in_parallel(
     has_room && !is_related && !stops_backup && !must_keep_address && !changes.creates_network
 }
 
-/// The services that may have to take over during a replacement. `--parallel` above 1 overrides this guess.
+/// The services that may have to take over during a replacement. `--parallel` above 1 overrides
+/// this guess.
 fn backup_services<'a>(
     release: &Release<'a>,
     changes: &Changes,

@@ -49,7 +49,8 @@ pub(crate) struct MemoryUsage {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SharedNetwork {
     pub(crate) service: String,
-    /// The containers that can call the service without a stand-in. They may resolve its name only once, as nginx does.
+    /// The containers that can call the service without a stand-in. They may resolve its name only
+    /// once, as nginx does.
     pub(crate) neighbours: Vec<String>,
     /// The network's name, if the service can get its IP addresses back: the network is a bridge,
     /// where Docker assigns the lowest free address, and the old addresses are known for certain.
@@ -63,7 +64,8 @@ pub(crate) struct SharedNetwork {
     pub(crate) forwarders: Vec<String>,
     /// The addresses of these forwarders, and of the temporary containers of this deploy.
     pub(crate) temporary_addresses: BTreeSet<IpAddr>,
-    /// The number of forwarders that the service may have. Each takes an address that a container may need.
+    /// The number of forwarders that the service may have. Each takes an address that a container
+    /// may need.
     pub(crate) forwarders_max: usize,
 }
 

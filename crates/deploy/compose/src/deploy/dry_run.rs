@@ -63,7 +63,8 @@ pub(super) async fn predict_changes(
         )
     })?;
     let mut changes = match parse(&report, &compared) {
-        // Compose mentions no container if the only running one has exited since the deploy listed it.
+        // Compose mentions no container if the only running one has exited since the deploy listed
+        // it.
         Err(_) if !report.contains("Container ") => {
             let present = try_join_all(
                 compared

@@ -37,7 +37,8 @@ pub trait Engine {
     /// Runs `up` for these services alone.
     async fn up(&self, services: &[&str], existing: RecreatePolicy) -> Result<(), Error>;
     async fn start(&self, id: &str) -> Result<(), Error>;
-    /// Stops a container as Compose does: after the hooks of its service, and with its own grace period.
+    /// Stops a container as Compose does: after the hooks of its service, and with its own grace
+    /// period.
     async fn stop(
         &self,
         container: &LocalContainer,

@@ -261,7 +261,8 @@ pub fn services_to_build<'a>(release: &Release<'a>, options: &DeployOptions) -> 
     )
 }
 
-/// The services whose images are pulled. Call it after the build, which may make the images of other services.
+/// The services whose images are pulled. Call it after the build, which may make the images of
+/// other services.
 pub async fn services_to_pull<'a>(
     engine: &DockerEngine,
     release: &Release<'a>,

@@ -18,13 +18,14 @@ pub struct ReleaseRecord {
     /// The ports of each service's last working release. The next release is checked against them,
     /// even if no old container is left.
     pub(crate) ports: BTreeMap<String, PortUse>,
-    /// The services whose new containers have neither passed nor been rolled back. Each has the IDs of its *predecessors*: the
-    /// containers that served before, which a rollback restores.
+    /// The services whose new containers have neither passed nor been rolled back. Each has the IDs
+    /// of its *predecessors*: the containers that served before, which a rollback restores.
     pub(crate) unfinished: BTreeMap<String, Vec<String>>,
     /// The last IP addresses of each service. Docker forgets them when a container stops.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) addresses: BTreeMap<String, Vec<IpAddr>>,
-    /// The old addresses of a service until its replacement via temporary containers is complete or rolled back.
+    /// The old addresses of a service until its replacement via temporary containers is complete or
+    /// rolled back.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) pending_addresses: BTreeMap<String, Vec<IpAddr>>,
     /// The names of the containers that had the `pending_addresses`. Only valid while those are

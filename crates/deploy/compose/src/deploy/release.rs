@@ -69,8 +69,9 @@ pub struct Replacement<'a> {
 pub enum Strategy {
     /// The new containers start beside the old ones.
     StartFirst,
-    /// Temporary containers start beside the old ones, and serve until permanent ones have the old addresses. So callers that
-    /// resolve the name each time see no outage, and those that cache an address recover.
+    /// Temporary containers start beside the old ones, and serve until permanent ones have the old
+    /// addresses. So callers that resolve the name each time see no outage, and those that cache an
+    /// address recover.
     ViaTemporary,
     /// The old containers stop before the new ones start, for this reason.
     StopFirst(&'static str),

@@ -105,8 +105,8 @@ impl<'a> Release<'a> {
         }
     }
 
-    /// Whether a job has to run although no other service changes. The files that it mounts may have changed unseen, unless
-    /// a label has their checksum.
+    /// Whether a job has to run although no other service changes. The files that it mounts may
+    /// have changed unseen, unless a label has their checksum.
     fn must_run_job(&self, job: &'a str, changes: &Changes) -> bool {
         let has_succeeded = |container: &LocalContainer| {
             container.has_succeeded()
@@ -177,7 +177,8 @@ impl<'a> Release<'a> {
         steps
     }
 
-    /// Whether a container has passed its release, and was healthy or drained at the beginning of the run.
+    /// Whether a container has passed its release, and was healthy or drained at the beginning of
+    /// the run.
     fn is_passed_and_healthy(&self, container: &LocalContainer, changes: &Changes) -> bool {
         let name = &container.service;
         let is_unchecked = changes.record.is_portless(name) && !self.has_own_check(container);
@@ -267,7 +268,8 @@ impl<'a> Release<'a> {
         (takes_ports || goes || changes.record.unfinished.contains_key(ingress)).then_some(ingress)
     }
 
-    /// A service, and after it its *companions*: a changed ingress, and the services that join it, directly or not.
+    /// A service, and after it its *companions*: a changed ingress, and the services that join it,
+    /// directly or not.
     fn with_companions(&self, name: &'a str, changes: &Changes) -> Vec<&'a str> {
         let mut services = vec![name];
         services.extend(self.changed_ingress(name, changes));

@@ -1,6 +1,8 @@
-//! A container that keeps a temporary address of a service working, for callers that have cached it.
+//! A container that keeps a temporary address of a service working, for callers that have cached
+//! it.
 //!
-//! It has none of Compose's labels, so neither Compose nor a script takes it for a container of the service.
+//! It has none of Compose's labels, so neither Compose nor a script takes it for a container of the
+//! service.
 
 use std::{collections::BTreeSet, net::IpAddr};
 

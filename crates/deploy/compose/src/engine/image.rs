@@ -1,7 +1,7 @@
 //! Creates the images of stand-ins and forwarders from the running sidecar binary.
 //!
-//! The image has no `build`. Compose would then accept `up --pull always`, but `build --no-cache` would recreate all
-//! stand-ins under their callers.
+//! The image has no `build`. Compose would then accept `up --pull always`, but `build --no-cache`
+//! would recreate all stand-ins under their callers.
 
 use std::{collections::BTreeSet, fs, io, time::SystemTime};
 

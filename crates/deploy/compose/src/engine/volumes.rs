@@ -103,7 +103,8 @@ pub(crate) fn sources_to_scan(
     sources
 }
 
-/// Finds the log directories that services leave behind, as when each version is deployed from a directory of its own.
+/// Finds the log directories that services leave behind, as when each version is deployed from a
+/// directory of its own.
 fn log_directories(project: &Project, records: &[MountRecord]) -> Vec<MountSource> {
     let is_left_with_logs = |record: &&MountRecord| {
         let MountSource::Path(path) = &record.source else {
@@ -331,7 +332,8 @@ pub(crate) async fn has_files_in(
     .await
 }
 
-/// Whether a volume has files that a new one would lack. Docker fills a new volume with what the image has at `target`.
+/// Whether a volume has files that a new one would lack. Docker fills a new volume with what the
+/// image has at `target`.
 pub async fn has_own_files(
     docker: &DockerClient,
     volume: &str,

@@ -88,7 +88,8 @@ pub(super) struct FileChange {
     pub(super) after: Option<FileContent>,
     /// The services that mount the file and have not yet passed their checks with the new content.
     pub(super) services: Vec<String>,
-    /// The directory that stays even if deleting the file empties it, since a container mounts it. `None` keeps all directories.
+    /// The directory that stays even if deleting the file empties it, since a container mounts it.
+    /// `None` keeps all directories.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) kept_directory: Option<String>,
 }

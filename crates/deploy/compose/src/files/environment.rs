@@ -1,4 +1,5 @@
-//! The variables that `sidecar up` forwards from the user's shell. A host stores them in its private record.
+//! The variables that `sidecar up` forwards from the user's shell. A host stores them in its
+//! private record.
 
 use std::{
     collections::BTreeMap,

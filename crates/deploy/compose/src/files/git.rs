@@ -17,7 +17,8 @@ const LFS_POINTER_BYTES: std::ops::Range<u64> = 120..150;
 /// Fixed length of an abbreviated commit hash. Git's own abbreviation differs between clones.
 const COMMIT_DIGITS: usize = 8;
 
-/// Git sets these for its hooks. They would make it list the files of another directory or repository.
+/// Git sets these for its hooks. They would make it list the files of another directory or
+/// repository.
 const REPOSITORY_VARIABLES: [&str; 5] = [
     "GIT_COMMON_DIR",
     "GIT_DIR",
@@ -120,7 +121,8 @@ pub fn tracked(directory: &Path) -> io::Result<Vec<String>> {
     ls_files(directory, &["--recurse-submodules"])
 }
 
-/// The tracked paths that a clone has left out: submodules, files outside a sparse checkout, and files of Git LFS.
+/// The tracked paths that a clone has left out: submodules, files outside a sparse checkout, and
+/// files of Git LFS.
 pub fn missing_from_clone(directory: &Path) -> io::Result<Vec<String>> {
     let left_out = |line: &String| {
         let (head, name) = line.split_once('\t')?;
@@ -141,7 +143,8 @@ pub fn missing_from_clone(directory: &Path) -> io::Result<Vec<String>> {
         .collect())
 }
 
-/// The checked-out submodules and embedded repositories that the index lists, without those inside them.
+/// The checked-out submodules and embedded repositories that the index lists, without those inside
+/// them.
 pub fn nested_repositories(directory: &Path) -> io::Result<Vec<String>> {
     let repository = |line: &String| {
         let (head, name) = line.split_once('\t')?;
@@ -186,7 +189,8 @@ fn list_untracked(directory: &Path, flags: &[&str]) -> io::Result<Vec<String>> {
         .collect())
 }
 
-/// The tracked files at or below a path in a host's own clone; `None` without a repository that Git can read.
+/// The tracked files at or below a path in a host's own clone; `None` without a repository that Git
+/// can read.
 pub fn tracked_at(directory: &Path, path: &str) -> Option<Vec<String>> {
     let listed = run_as_owner(directory, &["ls-files", "-z", "--", path])?;
     Some(listed.split_terminator('\0').map(str::to_owned).collect())

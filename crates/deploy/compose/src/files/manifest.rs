@@ -111,8 +111,8 @@ impl Manifest {
         })
     }
 
-    /// Compose may name a file through a link of the project, and nothing is written through those. This moves such entries to
-    /// their real paths, or drops them if those are outside the project.
+    /// Compose may name a file through a link of the project, and nothing is written through those.
+    /// This moves such entries to their real paths, or drops them if those are outside the project.
     pub(super) fn resolve_links(&mut self) -> Vec<LinkedEntry> {
         let is_link = |path| {
             self.entry(path)

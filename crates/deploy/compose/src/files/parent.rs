@@ -1,7 +1,8 @@
 //! Whether the parent of a running project's directory is the root of its repository.
 //!
-//! With `files: [api/compose.yaml]` and containers from `/srv/api`, the repository would be written into `/srv`. That may be a clone
-//! of it, or just the directory that holds all projects of the host.
+//! With `files: [api/compose.yaml]` and containers from `/srv/api`, the repository would be written
+//! into `/srv`. That may be a clone of it, or just the directory that holds all projects of the
+//! host.
 
 use std::path::{Path, PathBuf};
 

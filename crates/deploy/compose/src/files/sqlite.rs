@@ -1,5 +1,6 @@
-//! Recognises a SQLite database that is in use. Its latest writes may exist only in a journal beside
-//! it, so an unchanged checksum does not prove that the database is still the one that was sent.
+//! Recognises a SQLite database that is in use. Its latest writes may exist only in a journal
+//! beside it, so an unchanged checksum does not prove that the database is still the one that was
+//! sent.
 
 use std::path::Path;
 

@@ -36,10 +36,11 @@ pub fn may_be_data(path: &Path) -> bool {
     !is_placeholder(path) && !BY_PRODUCTS.iter().any(|name| path.ends_with(name))
 }
 
-/// Lists a tree without following links. An entry that `is_wanted` rejects is left out with everything below it.
+/// Lists a tree without following links. An entry that `is_wanted` rejects is left out with
+/// everything below it.
 ///
-/// Each directory is listed in descending order of names, which the checksum of a move depends on. Entries that vanish meanwhile
-/// are skipped, since a running database deletes files all the time.
+/// Each directory is listed in descending order of names, which the checksum of a move depends on.
+/// Entries that vanish meanwhile are skipped, since a running database deletes files all the time.
 pub fn walk(root: &Path, is_wanted: impl Fn(&Path) -> bool) -> impl Iterator<Item = WalkEntry> {
     entries(
         WalkDir::new(root).sort_by(|one, other| other.file_name().cmp(one.file_name())),
@@ -47,7 +48,8 @@ pub fn walk(root: &Path, is_wanted: impl Fn(&Path) -> bool) -> impl Iterator<Ite
     )
 }
 
-/// Lists up to `limit` entries that may be data, in any order. Unlike [`walk`], it is cheap in a huge directory.
+/// Lists up to `limit` entries that may be data, in any order. Unlike [`walk`], it is cheap in a
+/// huge directory.
 pub fn sample(root: &Path, limit: usize) -> impl Iterator<Item = WalkEntry> {
     entries(WalkDir::new(root), may_be_data).take(limit)
 }

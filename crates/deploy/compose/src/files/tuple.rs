@@ -1,6 +1,7 @@
 //! Structs that released files and messages store as JSON arrays.
 
-/// Defines a struct of strings whose JSON is an array of its fields. Serde reads that form by itself.
+/// Defines a struct of strings whose JSON is an array of its fields. Serde reads that form by
+/// itself.
 #[macro_export]
 macro_rules! tuple_struct {
     ($(#[$doc:meta])* pub struct $name:ident { $($(#[$field_doc:meta])* pub $field:ident: String,)+ }) => {

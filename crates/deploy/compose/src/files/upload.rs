@@ -595,7 +595,8 @@ impl Upload {
     }
 }
 
-/// A directory that becomes a file or link, or the reverse, has to change together with the files in it. `changes` are sorted by path.
+/// A directory that becomes a file or link, or the reverse, has to change together with the files
+/// in it. `changes` are sorted by path.
 fn align_type_changes(changes: &mut [(FileChange, bool)]) {
     let mut groups = BTreeMap::<usize, Vec<usize>>::new();
     for (index, (change, _)) in changes.iter().enumerate() {
@@ -640,8 +641,8 @@ fn outdated_links(root: &Path, manifest: &Manifest) -> Vec<String> {
     links.map(str::to_owned).collect()
 }
 
-/// Whether a parent directory was replaced by a link since the last deploy. `up` never sent a file to the link's target, so it
-/// deletes none there.
+/// Whether a parent directory was replaced by a link since the last deploy. `up` never sent a file
+/// to the link's target, so it deletes none there.
 fn is_relocated(root: &Path, path: &str, last_deploy: Option<SystemTime>) -> bool {
     let mut parents = parents(path).filter_map(|parent| root.join(parent).symlink_metadata().ok());
     parents.any(|parent| parent.is_symlink() && parent.modified().ok() > last_deploy)

@@ -98,7 +98,8 @@ impl StandInAddresses {
     }
 }
 
-/// The stand-ins in a network, without those that have the fixed address of the service that they replace.
+/// The stand-ins in a network, without those that have the fixed address of the service that they
+/// replace.
 fn stand_ins_in(plan: &Plan<'_>, network: &str, subnet: IpNet) -> Vec<String> {
     let mut names = Vec::new();
     for (name, service) in &plan.project.services {

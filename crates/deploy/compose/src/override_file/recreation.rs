@@ -6,14 +6,16 @@
 //! link. It gets the current settings when Compose recreates it anyway, or when a call would
 //! otherwise go wrong.
 //!
-//! A container without data is recreated if a new local service has data or is in its `depends_on`, if a new service moves to
-//! or from this host, if another service names a port of it that the cluster does not know, or if a service is removed and
-//! the container names it or is in an external network. One with data is recreated only if it depends on a moving service, if
-//! it both names a removed service and is in an external network, or if a name would lead to the wrong service. A container
-//! that stays cannot resolve the name of a removed service.
+//! A container without data is recreated if a new local service has data or is in its `depends_on`,
+//! if a new service moves to or from this host, if another service names a port of it that the
+//! cluster does not know, or if a service is removed and the container names it or is in an
+//! external network. One with data is recreated only if it depends on a moving service, if it both
+//! names a removed service and is in an external network, or if a name would lead to the wrong
+//! service. A container that stays cannot resolve the name of a removed service.
 //!
-//! A link to a service with the label `SidecarDirect` still works, so a container with data keeps it unless it names that
-//! service. No container stays without a link when the service loses the label or leaves the host.
+//! A link to a service with the label `SidecarDirect` still works, so a container with data keeps
+//! it unless it names that service. No container stays without a link when the service loses the
+//! label or leaves the host.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -114,7 +116,8 @@ pub(crate) fn is_recreated_by_plan(plan: &Plan<'_>, name: &str) -> bool {
     plan.is_moving(name) || plan.recreated.get(name).is_some_and(Option::is_some)
 }
 
-/// A service, and the local ones that Compose recreates with it since they join its namespaces or volumes.
+/// A service, and the local ones that Compose recreates with it since they join its namespaces or
+/// volumes.
 fn with_joiners<'a>(plan: &Plan<'a>, name: &'a str) -> impl Iterator<Item = &'a str> {
     let local = plan.local.iter().copied();
     let joiners = local.filter(move |local| plan.project.joins(local, name));
@@ -251,8 +254,8 @@ fn drawback_of_call(
     is_worth_a_note.then(|| (recreate, Drawback::NoLink(callee.to_owned())))
 }
 
-/// Whether `up` replaces the container at which a caller with this link finds a service. A new version of a local service
-/// does not count: it has the same effect on one host.
+/// Whether `up` replaces the container at which a caller with this link finds a service. A new
+/// version of a local service does not count: it has the same effect on one host.
 fn loses_address(plan: &Plan<'_>, callee: &str, link: Option<&String>) -> bool {
     let double = link.and_then(|_| plan.container(&plan.adjacent_stand_in_name(callee)));
     double

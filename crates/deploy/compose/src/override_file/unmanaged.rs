@@ -44,7 +44,8 @@ pub fn mark_active_profile_services(
     kept
 }
 
-/// Warns of the services that an active profile would start with plain Compose, and that no host runs.
+/// Warns of the services that an active profile would start with plain Compose, and that no host
+/// runs.
 pub fn unnamed_in_profiles(plan: &Plan<'_>) -> Option<Problem> {
     let mut names = plan.unplaced();
     names.retain(|name| plan.project.services[*name].is_switched_on);

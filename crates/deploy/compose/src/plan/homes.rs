@@ -57,7 +57,8 @@ impl<'a> Plan<'a> {
         copies.filter(is_older).collect()
     }
 
-    /// The other host that has the data of a service: its home, or else the host on which it was last seen with data.
+    /// The other host that has the data of a service: its home, or else the host on which it was
+    /// last seen with data.
     pub fn data_host(&self, name: &str) -> Option<&str> {
         if let Some(home) = self.home(name) {
             return Some(&*home.host).filter(|host| *host != self.cluster.hostname);

@@ -1,7 +1,7 @@
 //! The services with the label `SidecarIngress`. Pure.
 //!
-//! Only one container can publish a port of the host. So an *ingress*, a stand-in that no release replaces, publishes the ports
-//! of such a service on each host that runs it.
+//! Only one container can publish a port of the host. So an *ingress*, a stand-in that no release
+//! replaces, publishes the ports of such a service on each host that runs it.
 
 use discovery::{
     docker::project::{INGRESS, PORTS_MAX},

@@ -7,7 +7,8 @@
 //!
 //! A service with the label `SidecarDirect` is the [exception](direct) on its own host.
 //!
-//! The services of a guest are not part of the cluster. They call each other directly, and leave the cluster's jobs to it.
+//! The services of a guest are not part of the cluster. They call each other directly, and leave
+//! the cluster's jobs to it.
 
 mod containers;
 pub mod differences;
@@ -33,7 +34,8 @@ use crate::{
     rules::{FixWording, order::reachable},
 };
 
-/// Maximum length of all names in [`Placement::announced`]. Every record of the project carries them.
+/// Maximum length of all names in [`Placement::announced`]. Every record of the project carries
+/// them.
 const ANNOUNCED_BYTES_MAX: usize = 256;
 
 /// The cluster, as this host's agent knows it.
@@ -74,7 +76,8 @@ pub struct Plan<'a> {
     pub project: &'a Project,
     pub cluster: &'a ClusterFacts,
     pub containers: &'a [LocalContainer],
-    /// The containers that were removed by `sidecar down` or after it. They have only the saved fields.
+    /// The containers that were removed by `sidecar down` or after it. They have only the saved
+    /// fields.
     removed_containers: Vec<LocalContainer>,
     /// The mount sources that held data on this host before the plan.
     pub records: Vec<MountRecord>,
@@ -200,7 +203,8 @@ impl<'a> Plan<'a> {
         plan
     }
 
-    /// Gives the mode `http` to the services that come to this host and have it on all others, so that a move keeps it.
+    /// Gives the mode `http` to the services that come to this host and have it on all others, so
+    /// that a move keeps it.
     pub fn inherit_modes(&mut self) {
         for name in &self.local {
             let mut others = self.remote_instances(name).peekable();
@@ -305,8 +309,8 @@ impl<'a> Plan<'a> {
         added
     }
 
-    /// Whether a service starts without its profiles: it is chosen, or a local service that starts requires it. An optional
-    /// job of an inactive profile is local too, but does not start.
+    /// Whether a service starts without its profiles: it is chosen, or a local service that starts
+    /// requires it. An optional job of an inactive profile is local too, but does not start.
     pub fn is_wanted(&self, name: &str) -> bool {
         let services = &self.project.services;
         let dependants = |name| {

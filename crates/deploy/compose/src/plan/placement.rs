@@ -22,8 +22,8 @@ const PLACEMENT_PREFIX: &str = "# sidecar-compose-1: ";
 #[serde(default)]
 pub struct Placement {
     pub project: String,
-    /// Whether the override file sets the project's name, so that plain Compose acts on this project. Only a directory of
-    /// `sidecar up` is known to belong to a single project.
+    /// Whether the override file sets the project's name, so that plain Compose acts on this
+    /// project. Only a directory of `sidecar up` is known to belong to a single project.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub sets_name: bool,
     /// The directory of the first Compose file, which `sidecar up` must be able to find even after
@@ -39,7 +39,8 @@ pub struct Placement {
     pub announced: BTreeSet<String>,
     /// Services with a stand-in beside them: those that have a caller here, or had one.
     pub doubled: BTreeSet<String>,
-    /// Services that run here with the label `SidecarDirect`, or did so. Their callers may lack links.
+    /// Services that run here with the label `SidecarDirect`, or did so. Their callers may lack
+    /// links.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) direct: BTreeSet<String>,
     /// Services that a stand-in replaces.
@@ -65,7 +66,8 @@ pub struct Placement {
     /// containers, which then say nothing about the user's next command.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub was_listed: bool,
-    /// Named services that the Compose file lacks now, as after a rollback. They are chosen again when they return.
+    /// Named services that the Compose file lacks now, as after a rollback. They are chosen again
+    /// when they return.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub missing: BTreeSet<String>,
     /// The mount sources of data on this host, present and former ones.
@@ -88,7 +90,8 @@ pub struct StandInPlacement {
     pub has_check: bool,
     /// Whether the stand-in starts even if its service's profiles are not enabled.
     pub is_active: bool,
-    /// Host on which its service had data when this host last saw it. The cluster forgets a stopped instance.
+    /// Host on which its service had data when this host last saw it. The cluster forgets a stopped
+    /// instance.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data_host: Option<String>,
     /// Ports that the image of its service exposes, if a reverse proxy may look for them.
@@ -118,7 +121,8 @@ impl Placement {
         sys::json::decode(placement).ok()
     }
 
-    /// The placement after `sidecar down --volumes`. Only the services that still have data on this host stay placed on it.
+    /// The placement after `sidecar down --volumes`. Only the services that still have data on this
+    /// host stay placed on it.
     pub fn after_teardown(
         mut self,
         remaining: &[Volume],

@@ -102,7 +102,8 @@ pub fn is_named_for_logs(path: &Path) -> bool {
     matches!(name.rsplit(['-', '_', '.']).next(), Some("log" | "logs"))
 }
 
-/// Whether all files in a directory are text or rotated logs. Kafka and databases keep binary data in directories named `logs`.
+/// Whether all files in a directory are text or rotated logs. Kafka and databases keep binary data
+/// in directories named `logs`.
 pub(crate) fn has_only_logs(root: &Path) -> bool {
     let is_log = |path: &Path| {
         let extension = path.extension().unwrap_or_default();
@@ -144,7 +145,8 @@ fn visit_files(root: &Path, mut visit: impl FnMut(&Path, &Metadata)) -> io::Resu
     Ok(())
 }
 
-/// Returns a path without the symbolic links in the part of it that exists, such as `current` among release directories.
+/// Returns a path without the symbolic links in the part of it that exists, such as `current` among
+/// release directories.
 pub fn resolve_symlinks(path: &Path) -> PathBuf {
     let real = path.ancestors().find_map(|known| {
         let mut real = known.canonicalize().ok()?;

@@ -40,7 +40,8 @@ const SYSTEM_TREES: [&str; 8] = [
 const TEMPORARY_DIRECTORIES: [&str; 2] = ["/tmp", "/var/tmp"];
 
 impl ServiceMount {
-    /// Whether the source is the host's temporary directory, whose files say nothing about a service.
+    /// Whether the source is the host's temporary directory, whose files say nothing about a
+    /// service.
     pub(crate) fn is_temporary_directory(&self) -> bool {
         TEMPORARY_DIRECTORIES
             .map(Path::new)

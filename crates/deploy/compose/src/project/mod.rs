@@ -269,7 +269,8 @@ impl Project {
         self.has_sibling(name) && !self.services[name].command.is_null() && !self.is_called(name)
     }
 
-    /// Whether a service may have inherited the `EXPOSE` of a server, and no other service refers to it.
+    /// Whether a service may have inherited the `EXPOSE` of a server, and no other service refers
+    /// to it.
     pub(crate) fn may_be_worker(&self, name: &str) -> bool {
         let Some(service) = self.services.get(name) else {
             return false;
@@ -336,7 +337,8 @@ impl Project {
                 == image.trim_end_matches(":latest")
     }
 
-    /// Whether two services have the same image or Dockerfile. Tags and build arguments may differ, as those of a canary do.
+    /// Whether two services have the same image or Dockerfile. Tags and build arguments may differ,
+    /// as those of a canary do.
     pub(crate) fn run_same_application(&self, one: &str, other: &str) -> bool {
         let image = |name: &str| repository(&self.image_name(name)).to_owned();
         let dockerfile = |name: &str| {
@@ -393,7 +395,8 @@ impl Project {
             .is_some_and(Volume::has_driver)
     }
 
-    /// The labels that Compose gives a volume of the project, as `NAME=VALUE`; none for any other mount source.
+    /// The labels that Compose gives a volume of the project, as `NAME=VALUE`; none for any other
+    /// mount source.
     pub fn labels_of_volume(&self, source: &MountSource) -> Vec<String> {
         let mut own = self.volumes.iter().filter(|(_, volume)| !volume.external);
         let found = own.find(|(_, volume)| {
@@ -700,7 +703,8 @@ fn port_range(text: &str) -> Option<Vec<PortKey>> {
     )
 }
 
-/// Finds words that are a prefix and a number, such as `db:5432`. In `db:1234@…`, the number is a password.
+/// Finds words that are a prefix and a number, such as `db:5432`. In `db:1234@…`, the number is a
+/// password.
 fn numbers_after<'a>(prefix: &'a str, text: &'a str) -> impl Iterator<Item = u16> {
     text.match_indices(prefix).filter_map(move |(at, _)| {
         let is_inside_word = text[..at].ends_with(is_in_host_name);

@@ -1,5 +1,6 @@
-//! The facts that `sidecar down` saves about a container, so that the data checks of the next deploy
-//! can treat it as merely stopped. They are stored with the placement, so keys are only added.
+//! The facts that `sidecar down` saves about a container, so that the data checks of the next
+//! deploy can treat it as merely stopped. They are stored with the placement, so keys are only
+//! added.
 
 use std::collections::BTreeMap;
 

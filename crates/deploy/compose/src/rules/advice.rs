@@ -1,7 +1,8 @@
 //! Wording of the fixes that depend on the command that the user typed.
 //!
-//! A host runs the same checks for every command. But `sidecar compose` and `deploy` take services as arguments and settings as
-//! labels, while `sidecar up` reads both from `sidecar.yaml`, and has other flags.
+//! A host runs the same checks for every command. But `sidecar compose` and `deploy` take services
+//! as arguments and settings as labels, while `sidecar up` reads both from `sidecar.yaml`, and has
+//! other flags.
 
 use crate::options::Stage;
 

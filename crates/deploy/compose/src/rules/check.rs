@@ -1,4 +1,5 @@
-//! A failed preflight check, and the ID by which a host remembers that the user has overridden it with `--force`.
+//! A failed preflight check, and the ID by which a host remembers that the user has overridden it
+//! with `--force`.
 
 use problem::{Problem, Severity};
 use serde::{Deserialize, Serialize};
@@ -9,7 +10,8 @@ use crate::options::DeployOptions;
 /// Maximum number of hosts or services listed in a check's sentence in version 0.4.0.
 const LEGACY_NAMES_MAX: usize = 8;
 
-/// A reason to refuse a plan, or to warn. As JSON it is a [`Problem`] with one more key, which version 0.6.0 ignores.
+/// A reason to refuse a plan, or to warn. As JSON it is a [`Problem`] with one more key, which
+/// version 0.6.0 ignores.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct FailedCheck {
     #[serde(default)]

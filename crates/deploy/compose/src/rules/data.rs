@@ -1,7 +1,8 @@
 //! The data rule: a service never starts without its existing data, and its data has one host.
 //!
-//! [`apply`] is the only place that decides. `sidecar up` calls it with the facts of all hosts, which may not know each other yet.
-//! `sidecar compose` and `deploy` call it with those of their own host, whose risks cover what the agent knows of the others.
+//! [`apply`] is the only place that decides. `sidecar up` calls it with the facts of all hosts,
+//! which may not know each other yet. `sidecar compose` and `deploy` call it with those of their
+//! own host, whose risks cover what the agent knows of the others.
 
 use problem::Problem;
 use serde::{Deserialize, Serialize};

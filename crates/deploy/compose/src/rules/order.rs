@@ -1,7 +1,8 @@
 //! The order in which services are deployed, on one host and across hosts.
 //!
-//! A service follows its `depends_on`. Jobs come as early as that allows, so that little has been replaced when one fails. Callees
-//! come before their callers, as far as the callers' settings name them.
+//! A service follows its `depends_on`. Jobs come as early as that allows, so that little has been
+//! replaced when one fails. Callees come before their callers, as far as the callers' settings name
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +32,8 @@ pub struct PendingWork<'a> {
 pub enum CallOrdering {
     /// `sidecar deploy` uses such calls only to break ties.
     Advisory,
-    /// Under `sidecar up`, a callee has the new version on all hosts before its caller gets it on any.
+    /// Under `sidecar up`, a callee has the new version on all hosts before its caller gets it on
+    /// any.
     Binding,
 }
 
@@ -121,7 +123,8 @@ impl<'a> DependencyGraph<'a> {
         }
     }
 
-    /// The services that come before unrelated work: the goals, such as jobs, and everything that they need.
+    /// The services that come before unrelated work: the goals, such as jobs, and everything that
+    /// they need.
     pub fn priority_services(
         &self,
         open: &[PendingWork<'_>],

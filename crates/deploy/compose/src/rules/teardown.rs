@@ -76,7 +76,8 @@ pub fn decide_volume<'a>(
     let is_declared = files.iter().any(|file| file.owns(project, name));
     let is_related = match volume.owner {
         Some(owner) => owner == project,
-        // A volume that was copied by hand has no labels. One with a fixed name may belong to any project.
+        // A volume that was copied by hand has no labels. One with a fixed name may belong to any
+        // project.
         None => {
             volume.is_own_anonymous || (is_declared && name.starts_with(&format!("{project}_")))
         }

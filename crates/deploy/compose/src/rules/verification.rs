@@ -148,7 +148,8 @@ impl<'a> Verification<'a> {
                     .iter()
                     .filter(|other| other.service == status.service);
                 let calls = sum_calls(same.filter_map(|other| other.calls));
-                // The errors of an earlier step may be those of a dependency that a later step has replaced.
+                // The errors of an earlier step may be those of a dependency that a later step has
+                // replaced.
                 let is_own_fault =
                     matches!(self.scope, VerificationScope::Peers(_)) || waited >= RECOVERY_TIMEOUT;
                 match ErrorRateVerdict::from_calls(calls) {
@@ -232,8 +233,9 @@ pub fn warnings(statuses: &[ServiceStatus]) -> Vec<(Problem, FailedContainer<'_>
         .collect()
 }
 
-/// Adds the other failed services to an error, since one of them may be its cause: a server may wait for a migration that no
-/// `depends_on` names. Also says which services were failing before. Returns the containers whose logs have not been shown.
+/// Adds the other failed services to an error, since one of them may be its cause: a server may
+/// wait for a migration that no `depends_on` names. Also says which services were failing before.
+/// Returns the containers whose logs have not been shown.
 pub fn add_other_failures<'a>(
     error: &mut Error,
     statuses: &'a [ServiceStatus],

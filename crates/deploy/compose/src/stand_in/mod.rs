@@ -56,7 +56,8 @@ const PROXY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for the proxy to close client connections before the container's network is torn down.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Runs a stand-in, its health check, a lock container, a placeholder or a forwarder; `None` for any other command line.
+/// Runs a stand-in, its health check, a lock container, a placeholder or a forwarder; `None` for
+/// any other command line.
 pub fn run(words: impl Iterator<Item = OsString>) -> Option<ExitCode> {
     let words = Vec::from_iter(words.map(|word| word.to_string_lossy().into_owned()));
     let outcome = match words.as_slice() {

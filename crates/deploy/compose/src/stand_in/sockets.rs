@@ -50,7 +50,8 @@ impl Sockets {
     pub(super) fn close(&mut self, port: PortKey) {
         for (_, socket) in self.0.extract_if(.., |(open, _)| *open == port) {
             if port.0 == Protocol::Tcp {
-                // An earlier proxy may still have the socket. This fails only if it no longer listens.
+                // An earlier proxy may still have the socket. This fails only if it no longer
+                // listens.
                 let _ = socket.shutdown(Shutdown::Both);
             }
         }

@@ -18,7 +18,8 @@ fn callers_of_bus(label: &str) -> Project {
     }))
 }
 
-/// Each history has several deploys, each with or without the label, and with `bus` on this host or on another.
+/// Each history has several deploys, each with or without the label, and with `bus` on this host or
+/// on another.
 #[test]
 fn name_leads_to_the_service_or_its_stand_in_after_any_history() {
     let deploys = sys::test_effort::sample_or_full(3, 4);

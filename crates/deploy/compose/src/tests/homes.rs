@@ -24,7 +24,8 @@ fn shop(is_filled: bool) -> Project {
     project
 }
 
-/// A cluster in which the database has this home, and on `there` an instance with this status, if any.
+/// A cluster in which the database has this home, and on `there` an instance with this status, if
+/// any.
 pub(super) fn with_home(
     host: &str,
     status: Option<&str>,

@@ -162,7 +162,8 @@ fn addresses(world: &FakeState) -> BTreeSet<IpAddr> {
     web.flat_map(|one| one.addresses.clone()).collect()
 }
 
-/// The services before and after a release, for each kind of step. `former` is an earlier name of `web`.
+/// The services before and after a release, for each kind of step. `former` is an earlier name of
+/// `web`.
 fn situations() -> Vec<(Value, Value)> {
     let unchanged = [
         json!({ "api": {} }),

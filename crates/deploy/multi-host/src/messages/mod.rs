@@ -1,8 +1,8 @@
 //! The protocol between `sidecar up` and the session on a host.
 //!
 //! Laptops and hosts upgrade at different times. So every field has a default that must match the
-//! behaviour of earlier versions, and a new request goes only to hosts whose [`ProtocolRevision`] supports
-//! it. An enum in a response cannot get a new variant.
+//! behaviour of earlier versions, and a new request goes only to hosts whose [`ProtocolRevision`]
+//! supports it. An enum in a response cannot get a new variant.
 
 pub mod compat;
 
@@ -82,7 +82,8 @@ pub enum Request {
     Finish(StageRequest),
     /// Measures a mount. Returns an [`DiskUsage`].
     Measure(DataMount),
-    /// Stops these services. Those that still have their home here start again when the session ends.
+    /// Stops these services. Those that still have their home here start again when the session
+    /// ends.
     Stop(Vec<String>),
     /// Streams a mount's contents to the laptop, and then returns their checksum.
     Send(DataMount),
@@ -179,9 +180,11 @@ pub struct HostDescription {
     /// The name and address of this host, and then those of all other members, alive or dead.
     pub members: Vec<String>,
     pub directory: String,
-    /// Whether only volumes are left of the project, as after a plain `down`. Then it may have run in another directory.
+    /// Whether only volumes are left of the project, as after a plain `down`. Then it may have run
+    /// in another directory.
     pub was_taken_down: bool,
-    /// For a project without containers or a placement: another directory with its name and a Compose file.
+    /// For a project without containers or a placement: another directory with its name and a
+    /// Compose file.
     pub unused_directory: Option<String>,
     /// The services in the host's last placement, or else those that plain Compose runs there.
     pub services: Vec<String>,
@@ -209,7 +212,8 @@ pub struct Container {
 #[serde(default)]
 pub struct HostReport {
     pub services: Vec<Service>,
-    /// The mounts inside the project directory, for the rule on files and for laptops with version 0.6.0.
+    /// The mounts inside the project directory, for the rule on files and for laptops with version
+    /// 0.6.0.
     pub mounts: Vec<ProjectMount>,
     pub inputs: Vec<MountInput>,
     /// The sent files that the run deletes.
@@ -219,7 +223,8 @@ pub struct HostReport {
     /// The Compose files and the `.env` that Compose has found.
     pub found_files: Vec<String>,
     pub own_files: Vec<HostFile>,
-    /// The forwarded variables that the host has stored before this run, each with a hash of its value.
+    /// The forwarded variables that the host has stored before this run, each with a hash of its
+    /// value.
     pub stored_variables: BTreeMap<String, u64>,
     /// The variables that Compose reports as unset.
     pub unset_variables: BTreeSet<String>,
@@ -293,7 +298,8 @@ impl DataMount {
     }
 }
 
-/// A mount, secret or config of a service that a host runs before or after the deploy, and what the host has for it.
+/// A mount, secret or config of a service that a host runs before or after the deploy, and what the
+/// host has for it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MountInput {

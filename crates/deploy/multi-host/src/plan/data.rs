@@ -1,4 +1,5 @@
-//! Decides what happens to the mounts of all services: they stay, move or are copied, or the run is refused.
+//! Decides what happens to the mounts of all services: they stay, move or are copied, or the run is
+//! refused.
 
 use std::path::Path;
 

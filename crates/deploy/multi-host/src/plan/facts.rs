@@ -21,7 +21,8 @@ pub struct UpOptions {
     pub replace_secrets: bool,
     /// The Git commit of the checkout.
     pub commit: Option<String>,
-    /// `sidecar up` with the arguments that select the project, its hosts, its services and their images.
+    /// `sidecar up` with the arguments that select the project, its hosts, its services and their
+    /// images.
     pub command: String,
     pub deploy: DeployOptions,
 }

@@ -1,4 +1,5 @@
-//! The files that a service reads from its host. A new host needs them too, or its containers would serve from an empty directory.
+//! The files that a service reads from its host. A new host needs them too, or its containers would
+//! serve from an empty directory.
 //!
 //! The data rule covers the mounts in which services store data. This module covers all others.
 
@@ -50,7 +51,8 @@ pub(crate) fn find_origin<'a>(
     let all = hosts.iter().enumerate().filter(|(from, _)| *from != to);
     let mut all =
         all.flat_map(|(from, host)| host.report.inputs.iter().map(move |old| (from, old)));
-    // A host cannot tell its own files in a volume from those of the image, so an existing copy is always compared.
+    // A host cannot tell its own files in a volume from those of the image, so an existing copy is
+    // always compared.
     let has_volume = new.mount.is_volume() && matches!(new.host_files, HostFiles::Some(_));
     all.find(|(_, old)| {
         old.is_in_use
@@ -95,7 +97,8 @@ pub(super) fn plan(
             let Some((from, old)) = find_origin(hosts, to, new) else {
                 continue;
             };
-            // A service with `data: false` brings no files to this host, so the reader still needs a copy.
+            // A service with `data: false` brings no files to this host, so the reader still needs
+            // a copy.
             let is_disposable =
                 |writer: &str| host.will_run(writer) && host.data(writer) == DataState::None;
             let writer = writers

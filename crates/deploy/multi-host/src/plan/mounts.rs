@@ -132,7 +132,8 @@ fn shares_storage_with_home(
     home != host && !mounts.is_empty() && mounts.iter().all(is_shared_or_empty)
 }
 
-/// The services with a data directory that contains an input, as `./storage` contains `./storage/public`.
+/// The services with a data directory that contains an input, as `./storage` contains
+/// `./storage/public`.
 pub(super) fn writers<'a>(hosts: &'a [Host], input: &MountInput) -> Vec<&'a str> {
     let mut writers = Vec::new();
     for host in hosts {

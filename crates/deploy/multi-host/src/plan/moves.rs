@@ -12,14 +12,16 @@ use problem::{Error, Problem, shell_quote};
 use super::facts::Host;
 use crate::messages::{DataMount, DiskUsage, MountDigest};
 
-/// Services whose data goes from one host to another. They share files or a namespace, so they stop together.
+/// Services whose data goes from one host to another. They share files or a namespace, so they stop
+/// together.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Move {
     pub from: usize,
     pub to: usize,
     pub services: Vec<String>,
     pub transfers: Vec<Transfer>,
-    /// The services that mount a part of the data, and so start on the new host only after the copy.
+    /// The services that mount a part of the data, and so start on the new host only after the
+    /// copy.
     pub readers: Vec<String>,
     /// Whether the old host has running containers that a rollback can restart.
     pub is_reversible: bool,
@@ -319,7 +321,8 @@ pub(super) fn counterpart<'a>(
     })
 }
 
-/// Warns of services that would get another image under the same tag, which may reject or upgrade their data.
+/// Warns of services that would get another image under the same tag, which may reject or upgrade
+/// their data.
 pub fn image_warnings(planned: &Move, hosts: &[Host]) -> Vec<Problem> {
     let (from, to) = (&hosts[planned.from], &hosts[planned.to]);
     let warning = |name: &String| {

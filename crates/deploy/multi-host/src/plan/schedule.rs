@@ -1,5 +1,5 @@
-//! Schedules the stages of a deploy across hosts. [`DependencyGraph::next`] decides the order of the
-//! services.
+//! Schedules the stages of a deploy across hosts. [`DependencyGraph::next`] decides the order of
+//! the services.
 //!
 //! A running service is replaced on one host at a time. A service that runs nowhere starts on all
 //! its hosts at once, and its health is checked as late as possible, since it may depend on a later
@@ -100,7 +100,8 @@ pub fn steps(hosts: &[Host], moves: &[Move], options: &UpOptions) -> Vec<RunStep
     scheduler.steps
 }
 
-/// The services that `sidecar down` removes, in groups that stop together. Callers come before their callees, on whichever hosts they run.
+/// The services that `sidecar down` removes, in groups that stop together. Callers come before
+/// their callees, on whichever hosts they run.
 pub fn teardown_order(hosts: &[Host]) -> Vec<Vec<String>> {
     let services = || hosts.iter().flat_map(|host| &host.teardown.dependencies);
     let graph = graph(services());
@@ -224,8 +225,8 @@ impl<'a> Scheduler<'a> {
         self.steps.push(RunStep::Move(planned.clone()));
     }
 
-    /// Adds a stage that starts only stand-ins, unless an earlier one has done so. A host that has an old copy of the data is left
-    /// as it is until the move has settled which copy counts.
+    /// Adds a stage that starts only stand-ins, unless an earlier one has done so. A host that has
+    /// an old copy of the data is left as it is until the move has settled which copy counts.
     fn prepare_new_host(&mut self, planned: &Move) {
         let host = &self.hosts[planned.to];
         let has_old_copy = planned

@@ -173,7 +173,8 @@ impl<'a> VersionInputs<'a> {
         Some(problem.run(self.command(wanted)))
     }
 
-    /// The value with which this commit was last deployed, or [`UNKNOWN`] if only a later commit has one.
+    /// The value with which this commit was last deployed, or [`UNKNOWN`] if only a later commit
+    /// has one.
     fn value_of_this_commit(&self, variable: &str) -> Option<&'a str> {
         let commit = strip_dirty_suffix(self.options.commit.as_ref()?);
         let own = self.deploys().filter(|deploy| {

@@ -48,7 +48,8 @@ impl Checkout {
         let mut tracked = BTreeSet::new();
         tracked.extend(git::tracked(&root)?);
         let mut ignored = Vec::new();
-        // The repository of a home directory may ignore the whole project, which then counts as one without Git.
+        // The repository of a home directory may ignore the whole project, which then counts as one
+        // without Git.
         if tracked.is_empty() && git::is_in_repository(&root) && !git::untracked(&root)?.is_empty()
         {
             ignored = git::ignored(&root)?;
@@ -309,7 +310,8 @@ impl Checkout {
         path == self.settings.file_name || (path.contains("compose.") && is_override())
     }
 
-    /// Before the first `git add`, an ignored path is sent only if the project names it as an input.
+    /// Before the first `git add`, an ignored path is sent only if the project names it as an
+    /// input.
     fn is_required(&self, ignored: &str) -> bool {
         let References { binds, builds, .. } = &self.references;
         let mounted = binds

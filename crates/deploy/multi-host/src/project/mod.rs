@@ -1,5 +1,6 @@
-//! The project on the user's machine, read without Docker: its `settings`, the `references` of its Compose files with their
-//! `variables` and `builds`, the `checkout` with the files to send, and the `unsent` ones.
+//! The project on the user's machine, read without Docker: its `settings`, the `references` of its
+//! Compose files with their `variables` and `builds`, the `checkout` with the files to send, and
+//! the `unsent` ones.
 
 mod builds;
 pub mod checkout;

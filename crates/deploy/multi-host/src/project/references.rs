@@ -42,7 +42,8 @@ pub struct References {
     pub services: Vec<String>,
     /// Variables that the files use, and whose current value exists only in this shell.
     pub shell_variables: BTreeSet<String>,
-    /// The variables that the Compose files use, and those that env files use in the form `${NAME}`.
+    /// The variables that the Compose files use, and those that env files use in the form
+    /// `${NAME}`.
     pub(crate) used_variables: BTreeSet<String>,
     /// Variables used by services with `profiles`, each with those services. Such uses are not in
     /// `used_variables`.
@@ -55,7 +56,8 @@ pub struct References {
     pub(crate) defined_variables: BTreeSet<String>,
     pub(super) compose_files: BTreeSet<String>,
     pub(super) env_files: BTreeSet<String>,
-    /// The sources of bind mounts, secrets and env files that are relative to the project or to `~`.
+    /// The sources of bind mounts, secrets and env files that are relative to the project or to
+    /// `~`.
     pub(crate) binds: Vec<Bind>,
     pub(super) builds: Vec<BuildSpec>,
     /// The declared volumes. Unlike Compose's output, this includes those that no service mounts.
@@ -365,7 +367,8 @@ impl ComposeFileReader<'_> {
         }
     }
 
-    /// Like [`ComposeFileReader::paths`], for the files that a container gets. Those outside the project are noted too.
+    /// Like [`ComposeFileReader::paths`], for the files that a container gets. Those outside the
+    /// project are noted too.
     fn input_files(&mut self, value: &Value, base: &str) -> Vec<String> {
         let names = raw_texts(value).flat_map(variables::names);
         self.found.path_variables.extend(names.map(str::to_owned));

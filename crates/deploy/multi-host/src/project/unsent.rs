@@ -115,7 +115,8 @@ impl Checkout {
         owner(file) != owner(&self.root) || DATABASE_MARKERS.iter().any(|name| file.ends_with(name))
     }
 
-    /// The paths that the Dockerfile of a service copies from this checkout, but not from the sent files.
+    /// The paths that the Dockerfile of a service copies from this checkout, but not from the sent
+    /// files.
     pub(crate) fn unsent_for_build(&self, service: &str, manifest: &Manifest) -> Vec<String> {
         let mut builds = self.references.builds.iter();
         let Some(build) =
@@ -174,7 +175,8 @@ impl Checkout {
         unsent
     }
 
-    /// Names the untracked files among these. An included directory stands for its files. Without Git, only secrets are special.
+    /// Names the untracked files among these. An included directory stands for its files. Without
+    /// Git, only secrets are special.
     pub(crate) fn untracked_among(&self, paths: &[String]) -> Vec<String> {
         let (mut titles, mut counts) = (Vec::new(), BTreeMap::<&str, Vec<&String>>::new());
         for path in paths.iter().filter(|path| !self.tracked.contains(*path)) {

@@ -22,7 +22,8 @@ impl VariableScope {
         self.value(name, 0).flatten()
     }
 
-    /// Replaces `$NAME`, `${NAME}` and the forms with `-`, `+` and `?`. Returns `None` if only a host can know the result.
+    /// Replaces `$NAME`, `${NAME}` and the forms with `-`, `+` and `?`. Returns `None` if only a
+    /// host can know the result.
     pub(super) fn interpolate(&self, text: &str) -> Option<String> {
         self.expand(text, 0)
     }

@@ -1,4 +1,5 @@
-//! Compares what the containers will get on the hosts with what plain Compose would give them on the user's machine.
+//! Compares what the containers will get on the hosts with what plain Compose would give them on
+//! the user's machine.
 
 use std::{
     collections::BTreeSet,

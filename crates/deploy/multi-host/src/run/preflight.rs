@@ -163,7 +163,8 @@ fn compare_versions(
     run.versions()
 }
 
-/// Checks again after a join: only now do the new members know the services and data of the cluster.
+/// Checks again after a join: only now do the new members know the services and data of the
+/// cluster.
 pub(super) fn after_join(
     hosts: &mut Hosts,
     project: &str,

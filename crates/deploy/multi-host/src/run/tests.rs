@@ -1,4 +1,5 @@
-//! `sidecar up` and `down` against two fake hosts, with a fault at each request in turn, and with services that break at random.
+//! `sidecar up` and `down` against two fake hosts, with a fault at each request in turn, and with
+//! services that break at random.
 
 mod fake;
 

@@ -141,8 +141,9 @@ pub fn join(
     Ok(())
 }
 
-/// Runs the steps, and checks their result. If one fails, its host rolls it back, and this function rolls back the unconfirmed
-/// moves. The failure of a service that was already failing is returned only after the steps of the others.
+/// Runs the steps, and checks their result. If one fails, its host rolls it back, and this function
+/// rolls back the unconfirmed moves. The failure of a service that was already failing is returned
+/// only after the steps of the others.
 pub fn run(
     hosts: &mut Hosts,
     RunPlan {

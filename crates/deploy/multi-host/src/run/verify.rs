@@ -64,7 +64,8 @@ pub(super) fn wait_until_stable(
     Ok(())
 }
 
-/// Asks the hosts what runs after a failure. Adds the other failed services to the error, and shows their logs.
+/// Asks the hosts what runs after a failure. Adds the other failed services to the error, and shows
+/// their logs.
 pub fn explain_failure(hosts: &mut Hosts, error: &mut Error) {
     // Ignore errors: the summary covers the hosts that still respond.
     let _ = compare(hosts);

@@ -13,7 +13,8 @@ use crate::messages::ServiceImage;
 /// The exit code after `SIGKILL`.
 const SIGKILL_EXIT_CODE: i64 = 137;
 
-/// Stops containers at the same time. Returns a warning for each stateful one that had to be killed.
+/// Stops containers at the same time. Returns a warning for each stateful one that had to be
+/// killed.
 pub(super) async fn stop(
     docker: &DockerClient,
     containers: &[LocalContainer],

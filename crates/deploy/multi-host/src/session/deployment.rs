@@ -332,7 +332,8 @@ impl Deployment {
         Ok(())
     }
 
-    /// Whether the last stage would neither remove a service nor update a stand-in or the override file.
+    /// Whether the last stage would neither remove a service nor update a stand-in or the override
+    /// file.
     async fn is_still_settled(&self, machine: &SessionContext<impl MemberAgent>) -> bool {
         self.is_settled
             && self.observation.is_some()

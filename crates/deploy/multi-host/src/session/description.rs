@@ -1,4 +1,5 @@
-//! What a host knows before it has the release: its cluster, its containers, and the project's directory.
+//! What a host knows before it has the release: its cluster, its containers, and the project's
+//! directory.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -167,7 +168,8 @@ pub(super) fn default_directory(opening: &SessionOptions) -> PathBuf {
         .collect()
 }
 
-/// Fails if the files would go into a parent of the project's directory that may hold other projects.
+/// Fails if the files would go into a parent of the project's directory that may hold other
+/// projects.
 pub(super) async fn check_root(
     opening: &SessionOptions,
     host: &HostDescription,

@@ -1,4 +1,5 @@
-//! The checksums by which two hosts compare a mount that is too large for the hash in their reports.
+//! The checksums by which two hosts compare a mount that is too large for the hash in their
+//! reports.
 
 use std::{io, path::Path};
 

@@ -1,4 +1,5 @@
-//! This host's record of successful deploys, from which a laptop derives the command for a rollback.
+//! This host's record of successful deploys, from which a laptop derives the command for a
+//! rollback.
 
 use std::io;
 
@@ -59,7 +60,8 @@ pub(super) fn record_success(
         return Ok(());
     }
     if directory.record.history.commits.is_empty() {
-        // If no files were installed, the commits that `load_image_history` found have not been saved yet.
+        // If no files were installed, the commits that `load_image_history` found have not been
+        // saved yet.
         directory
             .record
             .history

@@ -1,9 +1,9 @@
 //! `sidecar session`: the hidden command that `up`, `down`, `ps`, `logs` and `exec` run on a host.
 //! It responds to [`messages`](crate::messages).
 //!
-//! It works on one request at a time, and blocks meanwhile. The `deployment` runs the `preflight` checks and each stage in a child
-//! process. When the connection ends, that process rolls back its step, and a service that was stopped for a move starts again
-//! (`departure`).
+//! It works on one request at a time, and blocks meanwhile. The `deployment` runs the `preflight`
+//! checks and each stage in a child process. When the connection ends, that process rolls back its
+//! step, and a service that was stopped for a move starts again (`departure`).
 
 mod arrival;
 mod backup;

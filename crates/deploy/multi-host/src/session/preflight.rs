@@ -1,4 +1,5 @@
-//! The preflight checks and the build on a host, in a child process of the session that runs in the scratch directory.
+//! The preflight checks and the build on a host, in a child process of the session that runs in the
+//! scratch directory.
 
 use std::{collections::BTreeSet, fs, io, path::Path};
 
@@ -35,7 +36,8 @@ pub(super) struct Prepared {
     pub(super) answers: OutputCache,
     /// The IDs of the containers that are to be replaced.
     pub(super) outdated: BTreeSet<String>,
-    /// Whether the containers, the override file and the stored placement are already as the last stage would leave them.
+    /// Whether the containers, the override file and the stored placement are already as the last
+    /// stage would leave them.
     pub(super) is_settled: bool,
 }
 

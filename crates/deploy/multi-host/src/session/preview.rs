@@ -66,8 +66,8 @@ pub(super) fn replace_with_preview(
     Ok(mounts)
 }
 
-/// Rewrites the paths that lead into the view, where `root` is the project's directory. The files of secrets stay in the view, so
-/// that a build finds the new ones.
+/// Rewrites the paths that lead into the view, where `root` is the project's directory. The files
+/// of secrets stay in the view, so that a build finds the new ones.
 fn rewrite_view_paths(document: &mut Value, scratch: &Path, root: &Path) {
     let escaped = |path: &Path| path.display().to_string().replace('$', "$$");
     let view = escaped(&scratch.join(VIEW));
@@ -82,7 +82,8 @@ fn rewrite_view_paths(document: &mut Value, scratch: &Path, root: &Path) {
     }
 }
 
-/// Fails for a build that would use what the host happens to have beside the project. The project was read in the view `directory`.
+/// Fails for a build that would use what the host happens to have beside the project. The project
+/// was read in the view `directory`.
 pub(super) fn check_contexts(
     scratch: &Path,
     directory: &ProjectDirectory,

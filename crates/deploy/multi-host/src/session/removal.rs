@@ -1,6 +1,8 @@
-//! The removal of a project's containers, networks and volumes from this host. It deletes no file or directory.
+//! The removal of a project's containers, networks and volumes from this host. It deletes no file
+//! or directory.
 //!
-//! Resources are found by Compose's labels, so the name in a Compose file cannot lead to those of another project.
+//! Resources are found by Compose's labels, so the name in a Compose file cannot lead to those of
+//! another project.
 
 use std::collections::BTreeSet;
 
@@ -244,7 +246,8 @@ impl Removal {
         self.kept.contains(container) || self.containers.iter().all(|own| own.name != container)
     }
 
-    /// Stops and removes the containers of some services, after their `pre_stop` hooks. Returns warnings.
+    /// Stops and removes the containers of some services, after their `pre_stop` hooks. Returns
+    /// warnings.
     pub(super) async fn remove_services(&self, names: &[String]) -> Result<Vec<Problem>, Error> {
         let mut containers = self.containers.clone();
         containers.retain(|container| !container.is_stand_in && names.contains(&container.service));

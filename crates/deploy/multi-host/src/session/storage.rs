@@ -77,7 +77,8 @@ pub(super) fn free_bytes(path: &Path) -> io::Result<u64> {
     Ok(disk.f_bavail * disk.f_frsize)
 }
 
-/// Returns a hash that changes whenever a file at or below a path is written, added or deleted. It reads no contents.
+/// Returns a hash that changes whenever a file at or below a path is written, added or deleted. It
+/// reads no contents.
 pub(super) fn fingerprint(root: &Path) -> io::Result<String> {
     let mut hash = Context::new(&SHA256);
     for file in files(root, |_| true) {
@@ -93,8 +94,8 @@ pub(super) fn fingerprint(root: &Path) -> io::Result<String> {
     Ok(HEXLOWER.encode(hash.finish().as_ref()))
 }
 
-/// An empty file that shows whether another host mounts the same storage. Comparing inodes would mistake the clone of a machine for
-/// that. The file is deleted on drop.
+/// An empty file that shows whether another host mounts the same storage. Comparing inodes would
+/// mistake the clone of a machine for that. The file is deleted on drop.
 #[derive(Debug)]
 pub(super) struct StorageProbe {
     pub name: String,

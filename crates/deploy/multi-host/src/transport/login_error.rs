@@ -1,7 +1,8 @@
 //! The cause and fix of a failed SSH login. Pure.
 //!
-//! OpenSSH exits with 255 for all its errors, so only its messages, which are never translated, tell them apart. `--skip` leaves a
-//! host on its old version, and is suggested only for a host that may be down.
+//! OpenSSH exits with 255 for all its errors, so only its messages, which are never translated,
+//! tell them apart. `--skip` leaves a host on its old version, and is suggested only for a host
+//! that may be down.
 
 use problem::{Problem, shell_quote};
 

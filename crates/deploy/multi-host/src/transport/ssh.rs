@@ -71,8 +71,8 @@ fn configured_command(config: &SshConfig<'_>, flags: &[&str], opening: &SessionO
     ssh
 }
 
-/// Runs a session that [marks its output](SessionOptions::marks_output), and drops what the login shell prints before that. Returns the
-/// exit code of the remote command.
+/// Runs a session that [marks its output](SessionOptions::marks_output), and drops what the login
+/// shell prints before that. Returns the exit code of the remote command.
 pub fn run_without_banner(mut ssh: Command) -> io::Result<i32> {
     let mut ssh = ssh.stdout(Stdio::piped()).spawn()?;
     let mut output = BufReader::new(ssh.stdout.take().expect("it is piped"));

@@ -52,8 +52,8 @@ impl<'a> SshConfig<'a> {
         options
     }
 
-    /// Whether a login may go through a `ControlMaster`, and will not need the terminal. A jump host
-    /// may ask for a password even in batch mode, unless the master is already connected.
+    /// Whether a login may go through a `ControlMaster`, and will not need the terminal. A jump
+    /// host may ask for a password even in batch mode, unless the master is already connected.
     pub(super) fn is_multiplexed_without_prompt(&self) -> bool {
         let has_proxy = self.get("proxyjump").is_some() || self.get("proxycommand").is_some();
         let has_master = || {

@@ -63,7 +63,8 @@ impl HomeSync {
         self.rounds.due.filter(|_| self.comparing_with.is_none())
     }
 
-    /// Returns the exchange of a round, if one is due. Pass its result to [`HomeSync::handle_exchanged`].
+    /// Returns the exchange of a round, if one is due. Pass its result to
+    /// [`HomeSync::handle_exchanged`].
     pub fn handle_timeout(
         &mut self,
         table: &HomesTable,

@@ -2,8 +2,8 @@
 //!
 //! A home that starts at a new address has either moved or is a copy. The only way to tell is
 //! whether an agent with the same name responds at the former address. The original may be booting
-//! too, so the host keeps asking for [`COPY_CHECK_PERIOD`]. Its file keeps the former address during that
-//! time, so a copy that cloud-init renames does not inherit any home either.
+//! too, so the host keeps asking for [`COPY_CHECK_PERIOD`]. Its file keeps the former address
+//! during that time, so a copy that cloud-init renames does not inherit any home either.
 //!
 //! A copy joins no cluster, because it would take over the name as soon as the original restarts.
 //! It only tells the members that it exists. Its own containers reach its own data, which is what a

@@ -7,7 +7,8 @@
 //! cluster without homes sends nothing after startup.
 //!
 //! [`HomeSync`] schedules those rounds. An [`TableExchange`] runs one round, or one operator's
-//! decision, on the host's [`HomesTable`]. These three are pure; [`HomeManager`] performs their I/O.
+//! decision, on the host's [`HomesTable`]. These three are pure; [`HomeManager`] performs their
+//! I/O.
 
 mod downgrade;
 mod exchange;

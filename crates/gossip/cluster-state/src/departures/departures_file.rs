@@ -1,4 +1,5 @@
-//! Departed hosts on disk, so that a restart of the agents does not hide a dead host and its services.
+//! Departed hosts on disk, so that a restart of the agents does not hide a dead host and its
+//! services.
 
 use std::{cmp::Reverse, time::Duration};
 

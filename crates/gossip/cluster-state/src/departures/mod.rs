@@ -132,8 +132,8 @@ impl Departures {
         members
     }
 
-    /// Declares that a dead host is gone for good: all agents treat it like one that has left. Returns the agents that
-    /// have not confirmed this.
+    /// Declares that a dead host is gone for good: all agents treat it like one that has left.
+    /// Returns the agents that have not confirmed this.
     pub async fn forget(&self, dead: &DepartedHost) -> Vec<String> {
         // This host's clock may be behind that of the agent that last heard from the dead host.
         let since = now()

@@ -64,8 +64,8 @@ const REACHED_BY_MAX: usize = 256;
 /// An action that [`AttachmentMachine`] asks its driver to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Ask a peer for a reachability test, and pass the result to [`AttachmentMachine::handle_report`], even
-    /// after a timeout.
+    /// Ask a peer for a reachability test, and pass the result to
+    /// [`AttachmentMachine::handle_report`], even after a timeout.
     Ask(Peer, TestPurpose),
     /// Prefer these members for fetching: their gossip does not arrive.
     Follow(Vec<SocketAddr>),
@@ -377,7 +377,8 @@ impl AttachmentMachine {
         };
     }
 
-    /// Whether a peer reaches the gossip address, and finds unreachable instances only if some are known.
+    /// Whether a peer reaches the gossip address, and finds unreachable instances only if some are
+    /// known.
     fn is_confirmed_by(&self, reports: &Reports) -> bool {
         let has_none = !self.has_unreachable_instances();
         let mut reports = reports.values();

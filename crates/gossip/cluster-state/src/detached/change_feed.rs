@@ -170,7 +170,8 @@ fn find_base_snapshot(
     same.or_else(|| alike.next()).cloned()
 }
 
-/// Returns the records that differ from `base`, as their origins wrote them; `None` if one has gone without a tombstone.
+/// Returns the records that differ from `base`, as their origins wrote them; `None` if one has gone
+/// without a tombstone.
 fn changed_records<'a>(base: &Snapshot, current: &'a Snapshot) -> Option<Vec<&'a Arc<Service>>> {
     let mut records = Vec::new();
     for InstanceDiff { before, after } in current.changes_since(base) {

@@ -47,7 +47,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 const FULL_TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for failing over to another member before the catalog counts as stale.
 const FAILOVER_GRACE: Duration = Duration::from_secs(1);
-/// Interval of requests for the whole state: half of Go's default, so that the refresh of a record arrives before it expires.
+/// Interval of requests for the whole state: half of Go's default, so that the refresh of a record
+/// arrives before it expires.
 const WHOLE_STATE_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum time between two full resyncs caused by differing catalogs. Catalogs can differ
 /// permanently because of limits or clocks.

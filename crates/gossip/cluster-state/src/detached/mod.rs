@@ -1,7 +1,7 @@
 //! Decides whether this host is a member, or detached because others cannot reach it.
 //!
-//! [`AttachmentMachine`] is a pure state machine. [`ReachProber`] connects it to gossip and the clock, and
-//! the simulator to a virtual network.
+//! [`AttachmentMachine`] is a pure state machine. [`ReachProber`] connects it to gossip and the
+//! clock, and the simulator to a virtual network.
 //!
 //! No failed test overrules a path that carries a service, and every state has an exit that needs
 //! no other host.

@@ -68,8 +68,8 @@ impl AttachmentContext {
         }
     }
 
-    /// Whether a report is about the present address, and from the asked host. The address of a lost member may belong to
-    /// another host by now, or the host to another cluster.
+    /// Whether a report is about the present address, and from the asked host. The address of a
+    /// lost member may belong to another host by now, or the host to another cluster.
     pub(super) fn accepts(&self, peer: &Peer, report: &ReachReport) -> bool {
         let is_same_host = |tester: &Tester| {
             let own = Tester::from_catalog(&self.catalog, &self.members);

@@ -1,5 +1,5 @@
-//! Performs the I/O for [`AttachmentMachine`]: observes gossip, sends requests to peers, and publishes the
-//! results.
+//! Performs the I/O for [`AttachmentMachine`]: observes gossip, sends requests to peers, and
+//! publishes the results.
 
 use std::{
     net::{IpAddr, SocketAddr},

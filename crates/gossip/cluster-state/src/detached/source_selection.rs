@@ -65,8 +65,8 @@ pub struct SourceSelector {
 }
 
 impl SourceSelector {
-    /// Chooses a random member of the best kind, other than the last one. After several failures in a row, all kinds and the
-    /// seeds are candidates: the table may be outdated.
+    /// Chooses a random member of the best kind, other than the last one. After several failures in
+    /// a row, all kinds and the seeds are candidates: the table may be outdated.
     pub fn choose(
         &mut self,
         members: Candidates,

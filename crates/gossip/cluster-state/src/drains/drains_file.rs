@@ -45,7 +45,8 @@ pub struct WriteStatus {
     pub is_saved: bool,
 }
 
-/// Loads the drains that the previous agent stored. Returns `None` if there is no readable file. Blocks.
+/// Loads the drains that the previous agent stored. Returns `None` if there is no readable file.
+/// Blocks.
 pub fn load(directory: &StateDirectory) -> Option<StoredDrains> {
     directory.load_json(FILE)
 }

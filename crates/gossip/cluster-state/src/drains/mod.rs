@@ -56,7 +56,8 @@ pub enum DrainOperation {
     Undrain,
 }
 
-/// A drain, as stored for the next agent. This is the format of the file: fields may be added, but never changed.
+/// A drain, as stored for the next agent. This is the format of the file: fields may be added, but
+/// never changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drain {
     /// Host that announces the instance.

@@ -41,7 +41,8 @@ const FILE: StateFile = StateFile {
 const MEMBERS_MAX: usize = 256;
 /// Maximum number of seed lists for which a cluster identity is stored.
 const IDENTITIES_MAX: usize = 4;
-/// Delay before a write, to collect changes, and minimum time between two writes with the same identity.
+/// Delay before a write, to collect changes, and minimum time between two writes with the same
+/// identity.
 const WRITE_DELAY: Duration = Duration::from_millis(300);
 const WRITE_INTERVAL_MIN: Duration = Duration::from_secs(60);
 
@@ -126,7 +127,8 @@ impl KnownMembers {
         }
     }
 
-    /// Removes the file of a host that has left its cluster for another one. The seeds may be the same. Blocks.
+    /// Removes the file of a host that has left its cluster for another one. The seeds may be the
+    /// same. Blocks.
     pub fn forget(directory: &StateDirectory) {
         if let Some(path) = directory.path() {
             // If removal fails, the members listed in the file will reject this host.

@@ -87,8 +87,8 @@ pub struct Joiner {
     /// The failing seeds that have rejected this host.
     refusing: BTreeSet<Seed>,
     reporter: Reporter,
-    /// Whether seeds were contacted before. The first attempt includes seeds that are members already: gossip may have
-    /// announced them, but only an exchange brings their records.
+    /// Whether seeds were contacted before. The first attempt includes seeds that are members
+    /// already: gossip may have announced them, but only an exchange brings their records.
     has_attempted: bool,
     key_renewal: Option<Box<dyn KeyRenewal>>,
 }
@@ -193,8 +193,8 @@ impl Joiner {
         (outcome.contacted, errors.chain(reasons).collect())
     }
 
-    /// Keeps the seeds joined until `shutdown`. Runs `first_attempt` once, after the first attempt, whether it has
-    /// succeeded or not.
+    /// Keeps the seeds joined until `shutdown`. Runs `first_attempt` once, after the first attempt,
+    /// whether it has succeeded or not.
     pub async fn run(mut self, first_attempt: impl AsyncFnOnce(), shutdown: CancellationToken) {
         self.attempt().await;
         first_attempt().await;
@@ -268,7 +268,8 @@ impl Joiner {
         self.own = BTreeMap::into_values(own).collect();
         self.own
             .retain(|own| addresses.values().all(|seed| seed != own));
-        // One address of a seed is enough: the others may belong to networks that this host is not in.
+        // One address of a seed is enough: the others may belong to networks that this host is not
+        // in.
         let mut reached = BTreeSet::new();
         if self.has_attempted {
             let members = self.gossip.members();
@@ -399,8 +400,9 @@ pub async fn resolve(
     (addresses, seed_errors)
 }
 
-/// Whether an agent whose gossip is `bound` to an address listens at `address`. If it is bound to all addresses, this applies to
-/// each address of this host, including 127.0.0.1 and those of its name in `/etc/hosts`.
+/// Whether an agent whose gossip is `bound` to an address listens at `address`. If it is bound to
+/// all addresses, this applies to each address of this host, including 127.0.0.1 and those of its
+/// name in `/etc/hosts`.
 pub fn is_own_address(address: SocketAddr, advertised: IpAddr, bound: SocketAddr) -> bool {
     address == SocketAddr::new(advertised, bound.port())
         || address == bound

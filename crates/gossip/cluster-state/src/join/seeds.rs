@@ -191,7 +191,8 @@ impl Seeds {
             Expelled | Uninvited => problem
                 .fix(format!("run this on a member, and {replace}"))
                 .run("sudo sidecar invite"),
-            // The seed may have printed the line with `join-token`, and never have been restarted with it.
+            // The seed may have printed the line with `join-token`, and never have been restarted
+            // with it.
             Gossip(_) if self.line.is_some() => problem
                 .fix(format!(
                     "run this on {host}, which also activates a key that its agent does not \

@@ -29,7 +29,8 @@ pub(super) const TICK_INTERVAL: Duration = Duration::from_secs(1);
 pub enum Action {
     /// Write [`GrantorMachine::table`] to disk before sending any response.
     Store,
-    /// Test whether the machine of this holder is up, and pass the result to [`GrantorMachine::handle_probe`].
+    /// Test whether the machine of this holder is up, and pass the result to
+    /// [`GrantorMachine::handle_probe`].
     Probe(String, SocketAddr),
 }
 
@@ -87,7 +88,8 @@ impl GrantorMachine {
         answer
     }
 
-    /// Counts one second if it is due, however late the call is. `members` are those that are alive or suspect.
+    /// Counts one second if it is due, however late the call is. `members` are those that are alive
+    /// or suspect.
     pub fn handle_timeout(&mut self, members: &[Member], catalog: &Snapshot, now: Instant) {
         if self.poll_timeout().is_none_or(|due| now < due) {
             return;

@@ -1,5 +1,5 @@
-//! Performs the I/O for [`GrantorMachine`]: stores the lock table, reads the clock, and probes holders'
-//! machines.
+//! Performs the I/O for [`GrantorMachine`]: stores the lock table, reads the clock, and probes
+//! holders' machines.
 
 use std::{
     io::ErrorKind,

@@ -13,7 +13,8 @@ use routes::View;
 /// others have joined or failed.
 const COMMON_GRANTORS: usize = 3;
 
-/// The hosts to ask for one lock, by name. All hosts ask in this order, so two of them never wait for each other.
+/// The hosts to ask for one lock, by name. All hosts ask in this order, so two of them never wait
+/// for each other.
 pub(super) type Grantors = BTreeMap<String, GrantorRole>;
 
 /// Whether each member supports locks, by name.

@@ -1,5 +1,5 @@
-//! Performs the I/O for [`HolderMachine`]: observes the host, sends requests to grantors, and reports
-//! problems.
+//! Performs the I/O for [`HolderMachine`]: observes the host, sends requests to grantors, and
+//! reports problems.
 
 use std::{
     collections::HashMap,

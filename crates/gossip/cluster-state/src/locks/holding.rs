@@ -14,7 +14,8 @@
 //! | taking | it was the last one, names another holder, or is required and silent | settling; the attempts get their outcome |
 //! | settling | all grantors have responded or timed out | resting; the lock is forgotten if nothing needs it |
 //!
-//! To settle is to renew the lock while there is a [`LockDemand`] for it, and otherwise to release it.
+//! To settle is to renew the lock while there is a [`LockDemand`] for it, and otherwise to release
+//! it.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -453,13 +454,15 @@ impl JobLock {
                 self.demand.grant_deploy_lock(seen.now);
             } else {
                 info!(job, "this host has the lock of a job");
-                // The observation is older than the outcome, so it cannot include the start that this grant allows.
+                // The observation is older than the outcome, so it cannot include the start that
+                // this grant allows.
                 self.demand.grant(&seen.job(job), seen.now);
             }
         }
     }
 
-    /// Renews or releases the lock. A renewal also takes it at new grantors, and for a job that has started without it.
+    /// Renews or releases the lock. A renewal also takes it at new grantors, and for a job that has
+    /// started without it.
     fn renew_or_release(
         &mut self,
         grantors: Grantors,

@@ -4,8 +4,8 @@
 //! agent until it has the lock. The agent ([`holding`]) acquires the lock from a few hosts
 //! (`grantor_selection`), renews it while Docker shows the job running (`hold_duration`), and then
 //! releases it. It stores nothing: the next agent finds the job's container. Each granting host
-//! ([`granting`]) stores its `grant_table`. [`LockHolder`] and [`Grantor`] perform the I/O for these
-//! two state machines.
+//! ([`granting`]) stores its `grant_table`. [`LockHolder`] and [`Grantor`] perform the I/O for
+//! these two state machines.
 //!
 //! A lock container starts when all other dependencies of its job are met. So a job that has its
 //! lock waits for no other, and chains of jobs cannot deadlock.

@@ -28,7 +28,8 @@ const FEATURE_LEVEL: u64 = 8;
 const TUNNELS_FIELD_PREFIX: &str = ",\"Tunnels\":";
 /// Start of the field with the fingerprint of the host's key.
 const HOST_KEY_FIELD_PREFIX: &str = ",\"HostKey\":\"";
-/// Start of the field with the cluster's identity, or zeros, and the hash of the seeds: `IDENTITY-HASH`, hexadecimal.
+/// Start of the field with the cluster's identity, or zeros, and the hash of the seeds:
+/// `IDENTITY-HASH`, hexadecimal.
 const CLUSTER_FIELD_PREFIX: &str = ",\"Cluster\":\"";
 
 /// Reads and writes the cluster membership in this metadata format.

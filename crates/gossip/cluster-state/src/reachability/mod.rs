@@ -1,9 +1,10 @@
 //! Reachability test: peers test whether they can connect to this host, as only they can know.
 //!
-//! The request goes to members that support it according to their metadata. A peer connects to the requesting host's
-//! gossip address, and to endpoints of its instances as listed in the peer's own catalog. The request names the address,
-//! since a host that peers cannot reach is dead or detached for them; an announcement would direct their probes there as
-//! well. The report returns on the connection of the request. A missing report is not an error.
+//! The request goes to members that support it according to their metadata. A peer connects to the
+//! requesting host's gossip address, and to endpoints of its instances as listed in the peer's own
+//! catalog. The request names the address, since a host that peers cannot reach is dead or detached
+//! for them; an announcement would direct their probes there as well. The report returns on the
+//! connection of the request. A missing report is not an error.
 //!
 //! The results decide whether this host is a member, see [`crate::detached`].
 
@@ -266,7 +267,8 @@ async fn test_reachability(address: SocketAddr, endpoints: Vec<AnnouncedEndpoint
     }
 }
 
-/// Evaluates the reports about the host `own`. One peer that can connect is enough: others may be cut off themselves.
+/// Evaluates the reports about the host `own`. One peer that can connect is enough: others may be
+/// cut off themselves.
 pub(crate) fn evaluate_reports(reports: &Reports, own: &str, address: SocketAddr) -> Reachability {
     let failures = reports.iter();
     let failures = failures.filter_map(|(peer, report)| Some((peer, report.gossip.as_ref()?)));

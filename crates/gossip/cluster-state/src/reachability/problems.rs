@@ -64,8 +64,8 @@ pub(crate) fn for_detached_host(problem: Problem, has_instances: bool) -> Proble
     }
 }
 
-/// Returns the problem of `peers` that cannot connect to the host `own` while others can. They may differ from round to round,
-/// so only the cause names them.
+/// Returns the problem of `peers` that cannot connect to the host `own` while others can. They may
+/// differ from round to round, so only the cause names them.
 pub(crate) fn broken_paths_from(
     peers: &[&String],
     own: &str,

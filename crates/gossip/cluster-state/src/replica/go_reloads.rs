@@ -1,7 +1,7 @@
 //! Makes Go Sidecars reload their proxies after an instance of this host has changed its address.
 //!
-//! Go Sidecar stores the new record, but reloads only for an unknown ID or a new status. A tombstone with an ID of its own causes
-//! that reload, and affects no route.
+//! Go Sidecar stores the new record, but reloads only for an unknown ID or a new status. A
+//! tombstone with an ID of its own causes that reload, and affects no route.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +18,8 @@ use super::{InstanceKey, Replica};
 const DELAYS: Backoff = Backoff::new(Duration::from_secs(2), DELAY_MAX);
 /// The maximum reload delay, and the time without a change that resets the backoff.
 const DELAY_MAX: Duration = Duration::from_secs(300);
-/// Minimum delay of a second reload, for a Go Sidecar that has missed the record and gets it in its next state exchange.
+/// Minimum delay of a second reload, for a Go Sidecar that has missed the record and gets it in its
+/// next state exchange.
 const REPEAT_AFTER: Duration = Duration::from_secs(30);
 
 /// The reloads for the instances that have recently changed their address.
@@ -108,7 +109,8 @@ mod tests {
         test_cluster::{now, service},
     };
 
-    /// Runs an hour in which the address changes at these seconds. Returns the seconds of the tombstones.
+    /// Runs an hour in which the address changes at these seconds. Returns the seconds of the
+    /// tombstones.
     fn reloads(peer: Kind, changes_at: impl Fn(u64) -> bool) -> Vec<u64> {
         let mut replica = TestReplica::new("me", "c", [], now(0));
         replica.member_up("peer", peer, now(0));

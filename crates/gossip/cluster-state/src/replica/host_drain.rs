@@ -1,7 +1,7 @@
 //! The drain of the whole host, including the instances that start later.
 //!
-//! It leaves out instances that this agent announces under the names of other hosts: these keep running, and other agents
-//! may announce them, too.
+//! It leaves out instances that this agent announces under the names of other hosts: these keep
+//! running, and other agents may announce them, too.
 
 use catalog::Now;
 
@@ -9,7 +9,8 @@ use super::{InstanceKey, Replica};
 use crate::drains::{DrainOperation, HostDrain};
 
 impl Replica {
-    /// Restores the drain of the host that the previous agent stored. Call it after [`Self::with_drains`].
+    /// Restores the drain of the host that the previous agent stored. Call it after
+    /// [`Self::with_drains`].
     #[must_use]
     pub fn with_host_drain(mut self, stored: Option<HostDrain>, now: Now) -> Self {
         self.drains.restore_host(stored, now);

@@ -55,7 +55,8 @@ pub(super) struct LocalInstance {
     pub(super) can_serve: bool,
     /// Whether the instance comes from the static discovery file.
     is_static: bool,
-    /// Names of its container, including former ones: a deploy may rename the old container to free its name.
+    /// Names of its container, including former ones: a deploy may rename the old container to free
+    /// its name.
     container_names: Vec<String>,
     /// Set if the instance has crashed. The crash is announced until another instance replaces it.
     crash: Option<CrashedInstance>,
@@ -399,7 +400,8 @@ impl Replica {
         self.drain_status(&key, until)
     }
 
-    /// Keys of the instances with this ID. Visits each host name that this host announces, but not all instances.
+    /// Keys of the instances with this ID. Visits each host name that this host announces, but not
+    /// all instances.
     fn own_keys(&self, id: &str) -> Vec<InstanceKey> {
         let mut keys = Vec::new();
         let mut next = self.instances.keys().next();
@@ -438,8 +440,8 @@ impl Replica {
         record.filter(|_| self.joined && !self.drains.is_in_first_undrain_step(&key))
     }
 
-    /// Writes tombstones for all instances that this host announces. The record of a crash stays, so that the next agent
-    /// can tell it from a stop.
+    /// Writes tombstones for all instances that this host announces. The record of a crash stays,
+    /// so that the next agent can tell it from a stop.
     pub fn deregister_all(&mut self, now: Now) {
         self.refreshes.clear();
         for (key, own) in std::mem::take(&mut self.instances).all {
@@ -541,13 +543,16 @@ impl Replica {
             _ if is_drained || is_held => Status::Draining,
             (_, true) if own.serves_as_last() => Status::Alive,
             (_, true) => own.service.status,
-            // The last known status stands until the first check, so that a restart takes no instance out of service.
+            // The last known status stands until the first check, so that a restart takes no
+            // instance out of service.
             (Some(stored), false) if !was_draining => stored.status,
-            // Peers that this agent has not met yet may still route to the instance, and an unknown status would end that.
+            // Peers that this agent has not met yet may still route to the instance, and an unknown
+            // status would end that.
             (None, false) if self.awaits_peers => return,
             (_, false) => Status::Unknown,
         };
-        // Go Sidecar ignores a change from `Draining` to `Alive`, so for it an instance returns by way of `Unknown`.
+        // Go Sidecar ignores a change from `Draining` to `Alive`, so for it an instance returns by
+        // way of `Unknown`.
         let status = match status {
             Status::Alive if self.drains.is_in_first_undrain_step(key) => Status::Unknown,
             Status::Alive if was_draining && self.needs_refresh(key) => {
@@ -645,7 +650,8 @@ impl Replica {
     }
 }
 
-/// Whether a record was created later than the instance with this creation time and key. The key breaks a tie.
+/// Whether a record was created later than the instance with this creation time and key. The key
+/// breaks a tie.
 fn is_newer(record: &Service, age: &(Timestamp, InstanceKey)) -> bool {
     (record.created, key_of(record)) > *age
 }

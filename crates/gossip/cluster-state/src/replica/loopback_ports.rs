@@ -22,7 +22,8 @@ impl Replica {
         }
     }
 
-    /// Announces the instances of the services that the current input has changed, if their addresses may depend on that.
+    /// Announces the instances of the services that the current input has changed, if their
+    /// addresses may depend on that.
     pub fn review_loopback_ports(&mut self, now: Now) {
         if self.loopback_ports.is_empty() {
             return;

@@ -149,7 +149,8 @@ pub struct Replica {
     joined: bool,
     /// Whether a peer has sent a record of the previous agent of this host.
     has_previous_run: bool,
-    /// Whether peers that this agent has not met yet may still route to the instances of the previous one.
+    /// Whether peers that this agent has not met yet may still route to the instances of the
+    /// previous one.
     awaits_peers: bool,
     /// Effects of the current input. The caller takes them after each input.
     pub(crate) effects: ReplicaEffects,
@@ -241,7 +242,8 @@ impl Replica {
         records.filter(|record| record.updated > self.sole_owner_since)
     }
 
-    /// Whether a peer has sent records from before the start of this agent, and of all agents that started with it.
+    /// Whether a peer has sent records from before the start of this agent, and of all agents that
+    /// started with it.
     pub(crate) fn has_old_records(&self) -> bool {
         let before = self.sole_owner_since.minus(PEERS_RETURN_MAX);
         self.has_previous_run
@@ -251,7 +253,8 @@ impl Replica {
                 .any(|record| record.updated < before)
     }
 
-    /// Starts or ends the wait for restarting peers, during which instances without a status are not announced.
+    /// Starts or ends the wait for restarting peers, during which instances without a status are
+    /// not announced.
     pub(crate) fn set_awaits_peers(&mut self, awaits_peers: bool, now: Now) {
         self.awaits_peers = awaits_peers;
         self.announce_all(now);
@@ -314,7 +317,8 @@ impl Replica {
         self.has_previous_run |=
             record.hostname == self.hostname && record.updated < self.sole_owner_since;
         let key = key_of(&record);
-        // Only the origin writes a record, so this host compares those of its instances or its name with its own knowledge.
+        // Only the origin writes a record, so this host compares those of its instances or its name
+        // with its own knowledge.
         if self.instances.contains_key(&key) {
             self.merge_instance_record(&key, record, now);
         } else if record.hostname == self.hostname {

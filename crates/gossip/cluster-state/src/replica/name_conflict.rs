@@ -1,12 +1,13 @@
 //! Resolves conflicts when another live host uses this host's name.
 //!
-//! In such a conflict this host is not the only writer of its records, and two hosts that refute each other would never
-//! stop. So a host that insists prevails: a record newer than this host's tombstone is accepted, and if both hosts
-//! announce the same instance, the one that is contradicted repeatedly yields. A warning informs the operator.
+//! In such a conflict this host is not the only writer of its records, and two hosts that refute
+//! each other would never stop. So a host that insists prevails: a record newer than this host's
+//! tombstone is accepted, and if both hosts announce the same instance, the one that is
+//! contradicted repeatedly yields. A warning informs the operator.
 //!
-//! Records that are newer than the start of this agent and that it did not write belong to another host of its name.
-//! While gossip reports another owner of the name, and for 5 min afterwards, no tombstones are written for stale
-//! records.
+//! Records that are newer than the start of this agent and that it did not write belong to another
+//! host of its name. While gossip reports another owner of the name, and for 5 min afterwards, no
+//! tombstones are written for stale records.
 
 use std::{
     sync::Arc,
@@ -61,8 +62,8 @@ impl Replica {
         });
     }
 
-    /// Handles the start of gossip's check whether another live host has this name. The records of that host are kept
-    /// until the result is known.
+    /// Handles the start of gossip's check whether another live host has this name. The records of
+    /// that host are kept until the result is known.
     pub fn name_conflict_suspected(&mut self, now: Now) {
         self.name_conflict.get_or_insert(NameConflict {
             until: now.monotonic + CONFLICT_CHECK_TIMEOUT,
@@ -227,7 +228,8 @@ impl Replica {
         }
     }
 
-    /// Whether this record is from a previous run and shows that the same instance is older than known.
+    /// Whether this record is from a previous run and shows that the same instance is older than
+    /// known.
     pub(super) fn is_older_than_known(&self, key: &InstanceKey, record: &Service) -> bool {
         let is_former = !record.is_tombstone() && record.updated <= self.previous_run_until();
         let own = self.instances.get(key).filter(|_| is_former);

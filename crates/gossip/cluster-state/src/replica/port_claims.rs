@@ -1,4 +1,5 @@
-//! Claims of ServicePorts by this host's instances: gathers the facts from which [`LocalClaims`] decides, and announces the results.
+//! Claims of ServicePorts by this host's instances: gathers the facts from which [`LocalClaims`]
+//! decides, and announces the results.
 
 use std::collections::BTreeSet;
 
@@ -51,7 +52,8 @@ impl Replica {
         for _ in 0..ROUNDS_MAX {
             let mut due = BTreeSet::from_iter(self.local_claims.take_due(now.monotonic));
             for change in &self.effects.changes[observed..] {
-                // The record alone identifies a static target, so it may be one that the previous agent has announced.
+                // The record alone identifies a static target, so it may be one that the previous
+                // agent has announced.
                 if change.service.is_tombstone() && static_file::is_static_record(&change.service) {
                     self.local_claims
                         .note_end(&change.service, Workload::Static, now.monotonic);
@@ -89,7 +91,8 @@ impl Replica {
         self.outdated.remove(key);
     }
 
-    /// Decides a claim, from the facts about the instance `only` or else about all instances of the cluster.
+    /// Decides a claim, from the facts about the instance `only` or else about all instances of the
+    /// cluster.
     fn decide_claim(&mut self, claim: &PortClaim, only: Option<&InstanceKey>, now: Now) {
         let own: Vec<(&InstanceKey, &LocalInstance)> =
             match only {

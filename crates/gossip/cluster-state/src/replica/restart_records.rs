@@ -53,8 +53,8 @@ impl Replica {
         Self { uptime, ..self }
     }
 
-    /// Announces a healthy record of this host as unknown if it has an assigned port, precedes the boot, and no source has
-    /// found its instance yet.
+    /// Announces a healthy record of this host as unknown if it has an assigned port, precedes the
+    /// boot, and no source has found its instance yet.
     pub(super) fn mark_unknown_if_before_boot(&mut self, record: &Service, now: Now) {
         let Some(Uptime { length, at }) = self.uptime else {
             return;
@@ -120,7 +120,8 @@ mod tests {
         test_cluster::{now, service},
     };
 
-    /// The view of host `me`, in which `peer` has died at second 200. Its instances are from second 110.
+    /// The view of host `me`, in which `peer` has died at second 200. Its instances are from second
+    /// 110.
     fn with_dead_peer() -> Replica {
         let mut replica = Replica::new("me", "c", [], now(100));
         replica.member_up("peer", Kind::Ours, now(100));

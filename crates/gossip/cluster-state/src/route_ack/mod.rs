@@ -62,7 +62,8 @@ pub struct Confirmation {
 /// What a confirmation query asks hosts to confirm.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AckSubject {
-    /// The newest record of an instance of this host, by its ID, once the record has its final status.
+    /// The newest record of an instance of this host, by its ID, once the record has its final
+    /// status.
     OwnRecord(String),
     /// Whether the hosts route to these instances.
     Routing(ExpectedRouting),

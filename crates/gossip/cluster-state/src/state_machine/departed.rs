@@ -5,14 +5,16 @@ use catalog::{DepartedHost, Now};
 use super::ClusterMachine;
 
 impl ClusterMachine {
-    /// Merges the departed hosts of an earlier agent or of a peer, and removes those that have expired.
+    /// Merges the departed hosts of an earlier agent or of a peer, and removes those that have
+    /// expired.
     pub fn merge_departed(&mut self, hosts: Vec<DepartedHost>, own: Now) {
         let now = self.cluster_now(own);
         self.replica.merge_departed(hosts, now);
         self.apply_effects(now);
     }
 
-    /// Handles the move of this host to another cluster, whose members have nothing to do with the departed ones.
+    /// Handles the move of this host to another cluster, whose members have nothing to do with the
+    /// departed ones.
     pub fn cluster_changed(&mut self) {
         self.replica.clear_departed();
     }

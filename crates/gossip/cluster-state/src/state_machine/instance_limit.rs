@@ -1,8 +1,8 @@
 //! Quota for the instances that this agent announces, by the name of their host. Pure.
 //!
-//! Receivers enforce the same limits, but older agents and Go Sidecars do not. So the excess never leaves this host: an
-//! instance beyond the limit of ports is announced without ports, and one beyond the limit of instances not at all.
-//! Instances that are announced keep their share.
+//! Receivers enforce the same limits, but older agents and Go Sidecars do not. So the excess never
+//! leaves this host: an instance beyond the limit of ports is announced without ports, and one
+//! beyond the limit of instances not at all. Instances that are announced keep their share.
 
 use std::{
     collections::BTreeMap,

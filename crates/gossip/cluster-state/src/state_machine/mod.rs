@@ -1,6 +1,6 @@
 //! Cluster state machine of an agent: the replica, its exchanges with peers, and their log lines.
-//! Pure but for the log: events and time go in, actions come out. The task around it is [`crate::writer`];
-//! the simulator runs it, too.
+//! Pure but for the log: events and time go in, actions come out. The task around it is
+//! [`crate::writer`]; the simulator runs it, too.
 //!
 //! The caller reads this host's own clocks. The state machine derives the cluster's time from them,
 //! and applies corrections of that time before the replica sees an input.
@@ -311,8 +311,8 @@ impl ClusterMachine {
         self.apply_effects(now);
     }
 
-    /// Starts or ends the drain of an instance of this host. Returns `None` if this host has no such
-    /// instance.
+    /// Starts or ends the drain of an instance of this host. Returns `None` if this host has no
+    /// such instance.
     pub fn apply_drain_command(
         &mut self,
         id: &str,
@@ -532,7 +532,8 @@ impl ClusterMachine {
         self.quota.problems(self.replica.overloaded())
     }
 
-    /// Carries out what the replica has decided: writes log lines and counts, and turns the rest into actions.
+    /// Carries out what the replica has decided: writes log lines and counts, and turns the rest
+    /// into actions.
     fn apply_effects(&mut self, now: Now) {
         self.replica.enforce_limits(now);
         self.limit_problems.set(self.limit_problems());
@@ -598,8 +599,9 @@ impl ClusterMachine {
             }
         }
         for (host, records) in unconfirmed {
-            // The exchange brings the records of instances that exist. The host writes new tombstones for the others, as
-            // the sender of the records may have missed the first ones.
+            // The exchange brings the records of instances that exist. The host writes new
+            // tombstones for the others, as the sender of the records may have missed the first
+            // ones.
             if self.is_agent(&host) && self.sync_scheduler.enqueue(&host, now.monotonic) {
                 self.send_records(&host, &records);
             }

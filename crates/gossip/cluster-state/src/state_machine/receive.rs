@@ -101,8 +101,8 @@ impl ClusterMachine {
         self.replica.merge_exchanged(None, records, now);
     }
 
-    /// Merges a state that this host has fetched. Returns whether it then has the same records as the sender, as far as the
-    /// state tells.
+    /// Merges a state that this host has fetched. Returns whether it then has the same records as
+    /// the sender, as far as the state tells.
     pub fn merge_fetched(&mut self, state: &Bytes, attachment: Attachment, own: Now) -> bool {
         let mut now = self.cluster_now(own);
         let mut root = None;
@@ -187,7 +187,8 @@ impl ClusterMachine {
             // repeats the exchange with its member table.
             Message::Offer { .. } | Message::Answer { .. }
                 if !self.snapshot().members.contains_key(from) => {}
-            // Both sides keep the newer version of each record, and return those that the other has in an older one.
+            // Both sides keep the newer version of each record, and return those that the other has
+            // in an older one.
             Message::Offer { buckets, records } => {
                 let records = self.decode_records(&records, now);
                 let better = self.replica.merge_offer(from, &buckets, records, now);
@@ -233,7 +234,8 @@ impl ClusterMachine {
         }
     }
 
-    /// Handles the digest of a peer whose catalog differs, and begins to exchange the differing buckets.
+    /// Handles the digest of a peer whose catalog differs, and begins to exchange the differing
+    /// buckets.
     fn handle_digest(
         &mut self,
         head: &anti_entropy::MessageHeader,
@@ -270,7 +272,8 @@ impl ClusterMachine {
         self.send(&head.from, messages);
     }
 
-    /// Handles a peer's request to confirm records. They are merged, since gossip may not have delivered them yet.
+    /// Handles a peer's request to confirm records. They are merged, since gossip may not have
+    /// delivered them yet.
     fn handle_confirm(
         &mut self,
         from: &str,
@@ -279,7 +282,8 @@ impl ClusterMachine {
         mut records: Vec<Service>,
         now: Now,
     ) {
-        // A request for a version is about exactly one record. If that is unreadable, an empty list would be confirmed at once.
+        // A request for a version is about exactly one record. If that is unreadable, an empty list
+        // would be confirmed at once.
         if is_routed.is_none() {
             if records.is_empty() {
                 return;

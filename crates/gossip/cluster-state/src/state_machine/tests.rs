@@ -56,8 +56,8 @@ fn wrong_clock_is_logged_with_the_remedy() {
     let subscriber = tracing_subscriber::fmt()
         .with_writer(move || writer.clone())
         .finish();
-    // With a single subscriber, tracing caches the interest of the first thread that reaches a log line, and other
-    // tests have no subscriber.
+    // With a single subscriber, tracing caches the interest of the first thread that reaches a log
+    // line, and other tests have no subscriber.
     let _another = tracing::Dispatch::new(tracing_subscriber::fmt().finish());
     tracing::subscriber::with_default(subscriber, || {
         joined(&[0, 0, 86_400 * 3]).run(5 * SECOND);

@@ -113,7 +113,8 @@ pub enum TableComparison {
 pub struct FeedPosition {
     /// Root of the catalog's digest.
     pub root: u64,
-    /// Version of the member's snapshot. Unlike the root, it changes when a Go Sidecar refreshes a record.
+    /// Version of the member's snapshot. Unlike the root, it changes when a Go Sidecar refreshes a
+    /// record.
     pub version: u64,
     /// Digest of the member table.
     pub members: u64,
@@ -164,7 +165,8 @@ pub enum Message {
     Confirm {
         /// Request ID, chosen by the sender.
         number: u64,
-        /// Whether the receiver has to route to all instances or to none; `None` if only the version of one record counts.
+        /// Whether the receiver has to route to all instances or to none; `None` if only the
+        /// version of one record counts.
         is_routed: Option<bool>,
         /// The records, as JSON.
         records: Bytes,

@@ -33,8 +33,8 @@ struct ExpectedRecords {
 }
 
 impl InitialSync {
-    /// Sets the records to wait for: another agent held those of `digest` at the time `taken_at`. They differ from this
-    /// host's in the buckets `missing`.
+    /// Sets the records to wait for: another agent held those of `digest` at the time `taken_at`.
+    /// They differ from this host's in the buckets `missing`.
     pub fn expect(&mut self, digest: Box<Digest>, taken_at: Timestamp, missing: &Buckets) {
         let tolerated = missing.len() / BUCKETS_PER_TOLERATED_DIFFERENCE;
         self.expected = Some(ExpectedRecords {
@@ -59,8 +59,8 @@ impl InitialSync {
         self.deadline
     }
 
-    /// Whether the join is complete if this host holds the records of `ours`. The records in `changed` are newer here
-    /// than elsewhere.
+    /// Whether the join is complete if this host holds the records of `ours`. The records in
+    /// `changed` are newer here than elsewhere.
     pub fn is_complete<'a>(
         &self,
         ours: &Snapshot,

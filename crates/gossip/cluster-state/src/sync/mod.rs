@@ -1,4 +1,5 @@
-//! Synchronisation of catalogs between agents: the messages, and the times of state exchanges. Pure.
+//! Synchronisation of catalogs between agents: the messages, and the times of state exchanges.
+//! Pure.
 
 pub mod anti_entropy;
 pub mod initial_sync;

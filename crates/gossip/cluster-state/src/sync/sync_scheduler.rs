@@ -42,8 +42,8 @@ pub struct SyncScheduler {
 }
 
 impl SyncScheduler {
-    /// Queues the member of this name, which has the missing records. Returns `false` if it is queued already, or the
-    /// queue is full.
+    /// Queues the member of this name, which has the missing records. Returns `false` if it is
+    /// queued already, or the queue is full.
     pub fn enqueue(&mut self, name: &str, now: Instant) -> bool {
         if self.queue.contains_key(name) || self.queue.len() >= QUEUE_MAX {
             return false;

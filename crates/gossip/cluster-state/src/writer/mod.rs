@@ -1,5 +1,5 @@
-//! Single writer of the catalog: a task that passes all inputs to the state machine, in order, carries out
-//! its actions, and publishes snapshots.
+//! Single writer of the catalog: a task that passes all inputs to the state machine, in order,
+//! carries out its actions, and publishes snapshots.
 
 mod change_logging;
 pub mod claims_file;
@@ -466,7 +466,8 @@ impl CatalogWriter {
         let is_started = self.gate.is_open;
         let awaited = self.gate.update(&progress, Instant::now());
         let is_routing = self.gate.is_open;
-        // Routes from an incomplete catalog would lack instances, so there are none until the gate opens.
+        // Routes from an incomplete catalog would lack instances, so there are none until the gate
+        // opens.
         let routes = if is_routing {
             self.deriver.derive(catalog, &host)
         } else {

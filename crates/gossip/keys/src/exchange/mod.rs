@@ -70,7 +70,8 @@ pub(crate) struct HolderStatus {
     pub(crate) survives_restart: bool,
     /// Names of the members that the agent considers offline; see [`KeyStore::absent_members`].
     pub(crate) absent: BTreeSet<String>,
-    /// Names of the followers that have fetched the current key; see [`KeyStore::synced_followers`].
+    /// Names of the followers that have fetched the current key; see
+    /// [`KeyStore::synced_followers`].
     #[serde(default)]
     pub(crate) supplied: BTreeSet<String>,
     /// For a candidate: why the server could not connect back to the candidate's address.

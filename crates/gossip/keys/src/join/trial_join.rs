@@ -1,8 +1,9 @@
 //! Tests a join line for `sidecar join`: the host asks the line's cluster for admission while its
 //! agent keeps running unchanged.
 //!
-//! A candidate is a key store without a directory. It connects as the agent would after a restart with the line, and with the key
-//! pair that the agent would have. So an invitation that has admitted the candidate admits that agent again.
+//! A candidate is a key store without a directory. It connects as the agent would after a restart
+//! with the line, and with the key pair that the agent would have. So an invitation that has
+//! admitted the candidate admits that agent again.
 
 use std::{io, net::SocketAddr, sync::Arc};
 

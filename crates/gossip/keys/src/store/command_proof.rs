@@ -1,4 +1,5 @@
-//! Proofs that a command may change the keys: files in a directory that only the agent's user and root can read.
+//! Proofs that a command may change the keys: files in a directory that only the agent's user and
+//! root can read.
 
 use std::{
     fmt,
@@ -20,7 +21,8 @@ const PROOF_BYTES: usize = 16;
 /// Maximum length of a proof file's content.
 const CONTENT_BYTES_MAX: u64 = 64 << 10;
 
-/// Proof that a process may change the keys of the agent with this state directory. Valid once, and until it is dropped.
+/// Proof that a process may change the keys of the agent with this state directory. Valid once, and
+/// until it is dropped.
 pub struct Proof {
     file: PathBuf,
     /// The token that the command presents to the agent.

@@ -1,4 +1,5 @@
-//! The join line that `sidecar join` or `sidecar invite` has stored. An agent without a key in its settings starts with it.
+//! The join line that `sidecar join` or `sidecar invite` has stored. An agent without a key in its
+//! settings starts with it.
 //!
 //! `packaging/prerm` reads the file too.
 

@@ -106,8 +106,9 @@ pub enum NotMemberError {
 }
 
 impl KeyStore {
-    /// Loads the keys for an agent that starts with `token`, and returns them with the seed of the host's pair. Blocks. Without a
-    /// usable directory, the keys of the token apply again after each restart.
+    /// Loads the keys for an agent that starts with `token`, and returns them with the seed of the
+    /// host's pair. Blocks. Without a usable directory, the keys of the token apply again after
+    /// each restart.
     ///
     /// # Errors
     /// If the system has no random numbers.
@@ -303,7 +304,8 @@ impl KeyStore {
         attachment_rx.is_some_and(|attachment_rx| *attachment_rx.borrow() != Attachment::Member)
     }
 
-    /// Returns the names of the members that have failed or left within the last days, and may return.
+    /// Returns the names of the members that have failed or left within the last days, and may
+    /// return.
     pub(crate) async fn absent_members(&self) -> BTreeSet<String> {
         let Some(gossip) = self.gossip() else {
             return BTreeSet::new();
@@ -353,7 +355,8 @@ impl KeyStore {
         }
     }
 
-    /// Returns the names of those `members` whose last exchange has failed, and forgets all other hosts.
+    /// Returns the names of those `members` whose last exchange has failed, and forgets all other
+    /// hosts.
     pub(crate) fn members_with_missed_exchanges(&self, members: &[Member]) -> BTreeSet<String> {
         let mut missed = lock(&self.missed);
         missed.retain(|name| members.iter().any(|member| member.name == *name));
@@ -379,8 +382,8 @@ impl KeyStore {
         self.save(Roster::eq);
     }
 
-    /// Writes the keys unless they are on disk, and the roster unless the stored one `is_current`. Returns whether the keys are
-    /// on disk now.
+    /// Writes the keys unless they are on disk, and the roster unless the stored one `is_current`.
+    /// Returns whether the keys are on disk now.
     fn save(&self, is_current: fn(&Roster, &Roster) -> bool) -> bool {
         let mut saved = lock(&self.saved);
         if let Some(path) = self.directory.path() {

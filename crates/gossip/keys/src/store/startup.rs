@@ -1,7 +1,8 @@
 //! Determines the key pair, gossip keys and roster that a host starts with, from its state
 //! directory and its join line.
 //!
-//! Stored keys stay until the cluster of a new line has admitted the host. An expelled host gossips with a key of its own.
+//! Stored keys stay until the cluster of a new line has admitted the host. An expelled host gossips
+//! with a key of its own.
 
 use std::{io, net::IpAddr};
 
@@ -36,7 +37,8 @@ pub struct HostSettings<'a> {
     pub label: &'a str,
 }
 
-/// Loads the key pair of a host whose operator manages its gossip keys. Returns the host, and the seed of its pair. Blocks.
+/// Loads the key pair of a host whose operator manages its gossip keys. Returns the host, and the
+/// seed of its pair. Blocks.
 ///
 /// # Errors
 /// If the system has no random numbers.

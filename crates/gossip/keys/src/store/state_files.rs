@@ -1,5 +1,5 @@
-//! The keys and the roster in the state directory. A file that cannot be read counts as lost, and is kept with the suffix
-//! `.unreadable`.
+//! The keys and the roster in the state directory. A file that cannot be read counts as lost, and
+//! is kept with the suffix `.unreadable`.
 
 use std::{fs, io, path::Path};
 

@@ -284,7 +284,8 @@ enum Event {
     Expel(usize, usize),
     /// One step of an expulsion, or else of a rotation, without waiting for any other host.
     Step(usize),
-    /// A machine that was expelled starts afresh with any key or invitation that it has seen, at any host.
+    /// A machine that was expelled starts afresh with any key or invitation that it has seen, at
+    /// any host.
     Return(usize, usize, usize),
 }
 

@@ -1,6 +1,6 @@
-//! Core task, the only owner of the node and of the UDP socket. It waits for input or the next deadline, passes
-//! all available input to the node and carries out the resulting actions. It never waits for the application, a
-//! stream or a peer.
+//! Core task, the only owner of the node and of the UDP socket. It waits for input or the next
+//! deadline, passes all available input to the node and carries out the resulting actions. It never
+//! waits for the application, a stream or a peer.
 
 use std::fmt::Display;
 use std::io;
@@ -324,8 +324,8 @@ impl CoreTask {
         }
     }
 
-    /// Delivers an event to the application. If its channel is full, membership events are queued and others
-    /// are dropped.
+    /// Delivers an event to the application. If its channel is full, membership events are queued
+    /// and others are dropped.
     pub(super) fn deliver_event(&mut self, event: Event) {
         let is_droppable = matches!(event, Event::Message(_) | Event::RemoteState { .. });
         if !is_droppable && !self.backlog.is_empty() {

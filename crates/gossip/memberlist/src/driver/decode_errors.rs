@@ -12,8 +12,8 @@ use crate::wire::error::EncryptionProblem;
 /// An error is logged again only after this long without one of the same kind from the same
 /// address.
 const QUIET_PERIOD: Duration = Duration::from_secs(3600);
-/// Maximum number of remembered kinds and addresses. Beyond it, new ones are not logged until old ones
-/// expire.
+/// Maximum number of remembered kinds and addresses. Beyond it, new ones are not logged until old
+/// ones expire.
 const ERRORS_REMEMBERED_MAX: usize = 1024;
 
 /// Error kind for input that none of the local keys decrypts.

@@ -1,5 +1,5 @@
-//! Tokio driver for the [`node`](crate::node) state machine: one UDP socket for sending and receiving, one TCP
-//! listener on the same port, timers, and the application's [`Handle`].
+//! Tokio driver for the [`node`](crate::node) state machine: one UDP socket for sending and
+//! receiving, one TCP listener on the same port, timers, and the application's [`Handle`].
 //!
 //! | task | responsibility |
 //! | --- | --- |
@@ -7,11 +7,12 @@
 //! | accept (one) | accepts connections, within the limits of `streams` |
 //! | stream (many) | one connection: reads, encodes, writes; sends commands to the core for the rest |
 //!
-//! The driver adds and removes label and encryption around all bytes that the node reads and writes.
+//! The driver adds and removes label and encryption around all bytes that the node reads and
+//! writes.
 //!
-//! Events go through a bounded channel. When the application is slow, messages of peers are dropped and counted
-//! (gossip and state exchanges bring the content again), but membership changes are kept: at most three per
-//! member, later ones merged into earlier ones.
+//! Events go through a bounded channel. When the application is slow, messages of peers are dropped
+//! and counted (gossip and state exchanges bring the content again), but membership changes are
+//! kept: at most three per member, later ones merged into earlier ones.
 
 mod core;
 mod decode_errors;
@@ -50,20 +51,20 @@ pub use crate::node::{Config, Event, LostMember, Member, TcpOnlyMember};
 /// The application's side of state exchanges (push/pull). All methods but the last two are called
 /// on blocking threads, possibly several at once.
 pub trait Delegate: Send + Sync + 'static {
-    /// Returns the complete application state for a state exchange; empty for none. `join` is true for an
-    /// explicit join.
+    /// Returns the complete application state for a state exchange; empty for none. `join` is true
+    /// for an explicit join.
     fn local_state(&self, join: bool) -> Bytes;
 
-    /// Returns the state to send when this node initiates an exchange; it may be less than the complete state.
-    /// `peer` is the member as known here, possibly considered dead, and `None` before the first contact. The
-    /// default returns the complete state.
+    /// Returns the state to send when this node initiates an exchange; it may be less than the
+    /// complete state. `peer` is the member as known here, possibly considered dead, and `None`
+    /// before the first contact. The default returns the complete state.
     fn initial_state(&self, peer: Option<&Member>, join: bool) -> Bytes {
         let _ = peer;
         self.local_state(join)
     }
 
-    /// Returns the reply to `theirs`, the state received from a member. That state is merged only afterwards.
-    /// The default returns the complete state.
+    /// Returns the reply to `theirs`, the state received from a member. That state is merged only
+    /// afterwards. The default returns the complete state.
     fn reply(&self, theirs: &Bytes, join: bool) -> Bytes {
         let _ = theirs;
         self.local_state(join)
@@ -144,7 +145,8 @@ pub struct JoinOutcome {
     pub errors: Vec<(SocketAddr, JoinError)>,
 }
 
-/// A running member. Cheap to clone. Dropping the last clone stops everything without announcing a leave.
+/// A running member. Cheap to clone. Dropping the last clone stops everything without announcing a
+/// leave.
 #[derive(Debug, Clone)]
 pub struct Handle {
     inner: Arc<Inner>,
@@ -163,8 +165,8 @@ struct Inner {
     _stop: DropGuard,
 }
 
-/// Binds `config.bind` and starts the node. Must be called inside a tokio runtime. The node has no peers until
-/// [`Handle::join`] is called or another node joins it.
+/// Binds `config.bind` and starts the node. Must be called inside a tokio runtime. The node has no
+/// peers until [`Handle::join`] is called or another node joins it.
 ///
 /// # Errors
 /// A setting out of range, or an address that cannot be bound; nothing is left running.
@@ -204,7 +206,8 @@ pub async fn start_sharing(
     config.bind = local_addr;
     let node = Node::new(config.clone(), Instant::now())?;
     let security = Arc::new(Security::new(config.envelope()));
-    // From here on only `Security` holds the keys, so that removing one there removes it everywhere.
+    // From here on only `Security` holds the keys, so that removing one there removes it
+    // everywhere.
     config.keyring = None;
 
     let (queue, commands_rx) = CoreQueue::new();
@@ -257,8 +260,8 @@ pub async fn start_sharing(
 }
 
 impl Handle {
-    /// Broadcasts a message to all members, see [`Node::broadcast`]. Never waits: if the command queue is full,
-    /// the message is dropped and counted.
+    /// Broadcasts a message to all members, see [`Node::broadcast`]. Never waits: if the command
+    /// queue is full, the message is dropped and counted.
     pub fn broadcast(&self, key: Option<String>, payload: Bytes) {
         self.broadcast_with(key, payload, Priority::default());
     }
@@ -282,7 +285,8 @@ impl Handle {
         let _ = self.inner.core.send(change).await;
     }
 
-    /// Replaces the banned members, see [`Node::ban`]. Never waits: returns `false` if the command queue is full.
+    /// Replaces the banned members, see [`Node::ban`]. Never waits: returns `false` if the command
+    /// queue is full.
     pub fn ban(&self, marks: Vec<Bytes>) -> bool {
         let ban = move |core: &mut CoreTask, now| core.node.ban(now, marks);
         self.inner.core.try_send(ban)
@@ -303,8 +307,8 @@ impl Handle {
         let _ = self.inner.core.send(replace).await;
     }
 
-    /// Exchanges states with all seeds concurrently and remembers them: seeds that are down now, or all of them
-    /// if the cluster is lost, are retried from time to time.
+    /// Exchanges states with all seeds concurrently and remembers them: seeds that are down now, or
+    /// all of them if the cluster is lost, are retried from time to time.
     pub async fn join(&self, seeds: &[SocketAddr]) -> JoinOutcome {
         let addresses = seeds.to_vec();
         let remember = move |core: &mut CoreTask, now| core.node.add_seeds(now, &addresses);
@@ -354,13 +358,14 @@ impl Handle {
         let _ = self.inner.core.send(add).await;
     }
 
-    /// Starts a state exchange with a member in the background, in addition to the periodic exchanges with
-    /// members that the node selects.
+    /// Starts a state exchange with a member in the background, in addition to the periodic
+    /// exchanges with members that the node selects.
     pub fn exchange(&self, with: SocketAddr) {
         self.spawn_requests(vec![StreamRequest::exchange(with)]);
     }
 
-    /// Like [`Handle::exchange`], but both sides always send their member tables, regardless of the delegate.
+    /// Like [`Handle::exchange`], but both sides always send their member tables, regardless of the
+    /// delegate.
     pub fn exchange_tables(&self, with: SocketAddr) {
         self.spawn_requests(vec![StreamRequest::PushPull {
             to: with,
@@ -383,8 +388,9 @@ impl Handle {
             .try_send(|core, _| core.node.exchange_with_any());
     }
 
-    /// Sends a query to a member's application, and returns what its [`Delegate::reply_without_table`]
-    /// returns for `question`. Only use this with members that support the query.
+    /// Sends a query to a member's application, and returns what its
+    /// [`Delegate::reply_without_table`] returns for `question`. Only use this with members that
+    /// support the query.
     ///
     /// # Errors
     /// If the connection fails or there is no response. Nothing has changed.
@@ -452,8 +458,8 @@ impl Handle {
         seeds.await.unwrap_or_default()
     }
 
-    /// Sends messages to one member by stream, sequentially and in the background. Messages that cannot be
-    /// delivered are dropped and counted.
+    /// Sends messages to one member by stream, sequentially and in the background. Messages that
+    /// cannot be delivered are dropped and counted.
     pub fn send(&self, to: SocketAddr, payloads: Vec<Bytes>) {
         let messages = payloads.into_iter();
         let messages = messages.map(|payload| StreamRequest::User { to, payload });
@@ -511,8 +517,8 @@ impl Handle {
         self.inner.stats.snapshot()
     }
 
-    /// Replaces all gossip keys in one step. To rotate the key of a cluster, add the new one on all hosts, then
-    /// make it the first one on all hosts, then remove the old one.
+    /// Replaces all gossip keys in one step. To rotate the key of a cluster, add the new one on all
+    /// hosts, then make it the first one on all hosts, then remove the old one.
     ///
     /// # Errors
     /// The member was started without a keyring.
@@ -556,8 +562,8 @@ impl Handle {
         self.inner.security.keys()
     }
 
-    /// Announces the leave, so that peers do not suspect this node, and waits until the announcement is sent or
-    /// `timeout` has passed. Call [`Handle::shutdown`] afterwards.
+    /// Announces the leave, so that peers do not suspect this node, and waits until the
+    /// announcement is sent or `timeout` has passed. Call [`Handle::shutdown`] afterwards.
     pub async fn leave(&self, timeout: Duration) {
         let (done_tx, done_rx) = oneshot::channel();
         let leave = move |core: &mut CoreTask, now| {

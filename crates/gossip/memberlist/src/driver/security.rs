@@ -1,8 +1,9 @@
-//! Label, keys and nonces of a running member. The keys can change at run time; each datagram and stream uses
-//! the keys that are current when it is processed.
+//! Label, keys and nonces of a running member. The keys can change at run time; each datagram and
+//! stream uses the keys that are current when it is processed.
 //!
-//! The state machine knows only the envelope's overhead per datagram, so simulations run unencrypted, and a key
-//! is removed in one place. Nonces are 12 random bytes: rotate keys well before 2³² messages.
+//! The state machine knows only the envelope's overhead per datagram, so simulations run
+//! unencrypted, and a key is removed in one place. Nonces are 12 random bytes: rotate keys well
+//! before 2³² messages.
 
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -90,8 +91,8 @@ impl Security {
     }
 }
 
-/// Returns 12 random bytes from the operating system. With 2³² messages per key, the probability of a repeated
-/// nonce is 2⁻³³.
+/// Returns 12 random bytes from the operating system. With 2³² messages per key, the probability of
+/// a repeated nonce is 2⁻³³.
 pub(super) fn nonce() -> Option<Nonce> {
     let mut nonce = [0; NONCE_BYTES];
     SysRng.try_fill_bytes(&mut nonce).ok()?;

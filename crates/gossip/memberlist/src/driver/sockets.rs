@@ -16,8 +16,8 @@ const BACKLOG: u32 = 1024;
 /// Attempts to find a port that is free for both protocols.
 const PORT_ATTEMPTS: usize = 16;
 
-/// Binds both sockets to `addr`; with port 0, to any port that is free for both. An `inherited` listener at that address
-/// is used, and any other is closed.
+/// Binds both sockets to `addr`; with port 0, to any port that is free for both. An `inherited`
+/// listener at that address is used, and any other is closed.
 pub(super) fn bind(
     addr: SocketAddr,
     inherited: Option<std::net::TcpListener>,

@@ -7,9 +7,10 @@
 //! | different | refused | refused |
 //! | one side has none | accepted | accepted if the receiver recognises the cluster |
 //!
-//! Only announcements carry an identity. The members of a refused table therefore become *outsiders*: their other
-//! messages are dropped by address, so that their probes fail and they remove this node. A node also tells unknown
-//! probers its identity in the payload of an ack, which makes them exchange tables at once.
+//! Only announcements carry an identity. The members of a refused table therefore become
+//! *outsiders*: their other messages are dropped by address, so that their probes fail and they
+//! remove this node. A node also tells unknown probers its identity in the payload of an ack, which
+//! makes them exchange tables at once.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -36,7 +37,8 @@ const INTRODUCTION_INTERVAL_MIN: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("it belongs to another cluster of the same name")]
 pub struct OtherCluster {
-    /// Reply that tells the peer the local identity and no other member. Without one the connection is closed.
+    /// Reply that tells the peer the local identity and no other member. Without one the connection
+    /// is closed.
     pub reply: Option<PushPull>,
 }
 
@@ -244,7 +246,8 @@ impl Node {
         }
     }
 
-    /// Drops the messages from these addresses for a minute, unless they are or become those of members.
+    /// Drops the messages from these addresses for a minute, unless they are or become those of
+    /// members.
     pub(super) fn add_outsiders(
         &mut self,
         now: Instant,
@@ -295,7 +298,8 @@ impl Node {
         );
     }
 
-    /// Exchanges tables with the probed member at `to` if the payload of its ack shows that it does not know this node.
+    /// Exchanges tables with the probed member at `to` if the payload of its ack shows that it does
+    /// not know this node.
     pub(super) fn handle_ack_payload(&mut self, now: Instant, to: SocketAddr, payload: &[u8]) {
         let (Some(own), Ok(theirs)) = (self.identity.own, payload.try_into()) else {
             return;

@@ -36,7 +36,8 @@ pub const STREAM_USER_BYTES_MAX: usize = 1 << 20;
 /// always accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Profile {
-    /// The fork inside Go Sidecar. It does not know the state *left*, which is therefore sent as *dead*.
+    /// The fork inside Go Sidecar. It does not know the state *left*, which is therefore sent as
+    /// *dead*.
     GoSidecar,
     /// HashiCorp 0.1.6 and later: *left* is sent as such.
     HashiCorp,
@@ -65,11 +66,11 @@ pub struct Config {
     pub advertise_port: Option<u16>,
     /// Opaque metadata, at most 512 bytes. Default none.
     pub meta: Bytes,
-    /// Encoding of the cluster's identity in metadata. Identities are in use if it finds a membership in `meta`.
-    /// Default none, since Go does not support them.
+    /// Encoding of the cluster's identity in metadata. Identities are in use if it finds a
+    /// membership in `meta`. Default none, since Go does not support them.
     pub membership: Option<MembershipCodec>,
-    /// Members of a cluster that this node may have left. Their messages are dropped for a minute, or until a seed
-    /// lists them. Default none.
+    /// Members of a cluster that this node may have left. Their messages are dropped for a minute,
+    /// or until a seed lists them. Default none.
     pub outsiders: Vec<SocketAddr>,
     /// Delegate protocol versions: minimum, maximum, spoken. Push/pull fails between members with
     /// disjoint ranges. Serf agents use 2, 5, 5. Default 0, 0, 0.
@@ -80,7 +81,8 @@ pub struct Config {
     /// just reserves space for their overhead. Default none, since Go Sidecar does not support
     /// keys.
     pub keyring: Option<Keyring>,
-    /// With keys: reject plaintext. Default yes; no while keys are rolled out to a plaintext cluster.
+    /// With keys: reject plaintext. Default yes; no while keys are rolled out to a plaintext
+    /// cluster.
     pub verify_incoming: bool,
     /// With keys: encrypt outgoing traffic. Default yes; no while keys are rolled out to a
     /// plaintext cluster.
@@ -122,8 +124,8 @@ pub struct Config {
     /// Time between probe rounds; zero turns off failure detection and the reaping of dead members.
     /// Default 1 s.
     pub probe_interval: Duration,
-    /// Also watch the next live member by name, and send heartbeats to the previous one. That bounds
-    /// the time until a dead host is detected. Default yes.
+    /// Also watch the next live member by name, and send heartbeats to the previous one. That
+    /// bounds the time until a dead host is detected. Default yes.
     pub watch_neighbour: bool,
     /// Time to wait for a direct ack before indirect probes. Keep it above the 99th percentile of
     /// round-trip times and below `probe_interval`. Default 500 ms.
@@ -155,7 +157,8 @@ pub struct Config {
 
     /// Limit on members in the table; others are rejected and counted. Default 16 384.
     pub members_max: usize,
-    /// Limit on queued user broadcasts; those transmitted most often are dropped first. Default 8192.
+    /// Limit on queued user broadcasts; those transmitted most often are dropped first. Default
+    /// 8192.
     pub broadcasts_max: usize,
     /// Limit on user messages waiting for the application; newer ones are dropped and counted when
     /// it is reached. Default 1024.

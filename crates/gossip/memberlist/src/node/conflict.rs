@@ -277,7 +277,8 @@ impl Node {
         self.announce_own_move(self.incarnation);
     }
 
-    /// Sends a leave message for the address used up to this incarnation, and announces the current one.
+    /// Sends a leave message for the address used up to this incarnation, and announces the current
+    /// one.
     fn announce_own_move(&mut self, incarnation: u32) {
         // A leave message at the highest incarnation could never be refuted.
         let left_at = self.incarnation.max(incarnation).min(u32::MAX - 1);

@@ -179,7 +179,8 @@ impl Node {
         }
     }
 
-    /// Returns the time until which a member may refute its reported death; `None` if the report applies at once.
+    /// Returns the time until which a member may refute its reported death; `None` if the report
+    /// applies at once.
     fn refutation_deadline(&self, now: Instant, dead: &FailureReport) -> Option<Instant> {
         let entry = self.table.find(&dead.node)?;
         let is_leave = dead.from == dead.node;

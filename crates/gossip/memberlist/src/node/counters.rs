@@ -62,7 +62,8 @@ pub struct Counters {
     pub suspects_reminded: u64,
     /// Announcements of a name from a second address.
     pub conflicts: u64,
-    /// Nodes that moved to another address, this one included, as far as this node detected it itself.
+    /// Nodes that moved to another address, this one included, as far as this node detected it
+    /// itself.
     pub moves: u64,
     /// New members rejected because the table was full.
     pub members_refused: u64,

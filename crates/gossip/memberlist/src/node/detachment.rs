@@ -1,8 +1,9 @@
 //! Detached mode, for a node that others cannot reach, for example behind NAT. As a normal member
 //! it would receive no gossip, and would be declared dead and refute that endlessly.
 //!
-//! A detached node has left as far as the others know. It neither probes, gossips nor merges. Its table is a copy of a member's,
-//! which the application fetches. The application also decides when the node detaches and attaches.
+//! A detached node has left as far as the others know. It neither probes, gossips nor merges. Its
+//! table is a copy of a member's, which the application fetches. The application also decides when
+//! the node detaches and attaches.
 //!
 //! A detached node remembers the members that leave the copied table: they may have detached too,
 //! and be its only way back to a cluster.

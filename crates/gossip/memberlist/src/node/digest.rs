@@ -61,7 +61,8 @@ pub(super) fn announcement_hash(
     xxh3_64(&bytes)
 }
 
-/// Hash of the table row of an alive or suspect node. `announcement_hash` is the hash of its announcement.
+/// Hash of the table row of an alive or suspect node. `announcement_hash` is the hash of its
+/// announcement.
 pub(super) fn row_hash(announcement_hash: u64, incarnation: u32, state: NodeState) -> u64 {
     let mut bytes = [0; 13];
     bytes[..8].copy_from_slice(&announcement_hash.to_le_bytes());

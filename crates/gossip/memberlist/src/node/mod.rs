@@ -112,7 +112,8 @@ use crate::wire::{ClusterFilter, PacketBuilder, WireError, read_packet};
 /// Limit on outstanding pings relayed for other members.
 const RELAYS_MAX: usize = 1024;
 
-/// Limit on pings and relay requests answered per datagram, so that one datagram cannot trigger many.
+/// Limit on pings and relay requests answered per datagram, so that one datagram cannot trigger
+/// many.
 const REQUESTS_PER_DATAGRAM_MAX: usize = 4;
 
 /// Members that receive the leave message directly, besides the gossip.
@@ -478,7 +479,8 @@ impl Node {
             Timer::Gossip => {
                 self.gossip_phase = due;
                 if self.gossip(now) {
-                    // One more round after the last broadcast resets the byte budget of the interval.
+                    // One more round after the last broadcast resets the byte budget of the
+                    // interval.
                     self.arm_gossip();
                 }
             }

@@ -2,8 +2,9 @@
 //! one in addition to its regular probes. So an unresponsive host is first noticed within about one
 //! interval in the worst case, not just on average.
 //!
-//! A ping and its ack in each interval would be half of all idle traffic. So a member sends its watcher a heartbeat, and is
-//! probed only if that is late. A member that sends none is probed in each interval.
+//! A ping and its ack in each interval would be half of all idle traffic. So a member sends its
+//! watcher a heartbeat, and is probed only if that is late. A member that sends none is probed in
+//! each interval.
 
 use std::net::SocketAddr;
 use std::time::Instant;

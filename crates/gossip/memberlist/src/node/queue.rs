@@ -171,7 +171,8 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
         self.bytes
     }
 
-    /// Drops the matching entry with the most transmits; among equals the shortest, then the oldest.
+    /// Drops the matching entry with the most transmits; among equals the shortest, then the
+    /// oldest.
     pub(super) fn drop_last(&mut self, such: impl Fn(&K) -> bool) {
         let mut keys = self.entries.values().rev().map(|entry| &entry.key);
         if let Some(key) = keys.find(|key| such(key)).cloned() {

@@ -2,9 +2,10 @@
 //! memberlist never contacts a member again once it has reaped it.
 //!
 //! Candidates are all dead members, reaped or not, for [`FAILED_TTL`], and the seeds that are not
-//! live members. In each interval about [`CONTACTS_PER_CANDIDATE`] members contact every candidate, regardless of
-//! the size of the cluster, and no member contacts more than [`CONTACTS_PER_MEMBER_MAX`]. The interval never grows:
-//! a retired seed or a scrapped host must not delay the others.
+//! live members. In each interval about [`CONTACTS_PER_CANDIDATE`] members contact every candidate,
+//! regardless of the size of the cluster, and no member contacts more than
+//! [`CONTACTS_PER_MEMBER_MAX`]. The interval never grows: a retired seed or a scrapped host must
+//! not delay the others.
 //!
 //! A failed member is pinged first, by TCP and by name, and states are exchanged only after the
 //! ack: its address may belong to another host by now. The exchange itself compares names and
@@ -139,7 +140,8 @@ enum RejoinCandidate {
 }
 
 impl Node {
-    /// Adds addresses at which the cluster may be found again. To join now, also exchange states with each.
+    /// Adds addresses at which the cluster may be found again. To join now, also exchange states
+    /// with each.
     pub fn add_seeds(&mut self, now: Instant, seeds: &[SocketAddr]) {
         self.advance_clock(now);
         for seed in seeds {

@@ -2,12 +2,14 @@
 //!
 //! A node follows its seeds. If they disagree, these rules apply in order:
 //!
-//! 1. Seeds that have the same list of seeds as this node precede others, whose address may have been reused.
-//! 2. Among their clusters, one without other seeds wins, then the lowest identity. All these nodes choose alike.
+//! 1. Seeds that have the same list of seeds as this node precede others, whose address may have
+//!    been reused.
+//! 2. Among their clusters, one without other seeds wins, then the lowest identity. All these nodes
+//!    choose alike.
 //! 3. The cluster with most seeds wins, then the present one.
 //!
-//! A running node does not follow a seed that has left its cluster with changed settings: a mistake on one host moves
-//! only that host.
+//! A running node does not follow a seed that has left its cluster with changed settings: a mistake
+//! on one host moves only that host.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -20,8 +22,8 @@ use super::timers::Timer;
 use super::{Member, Node, StreamRequest};
 use crate::wire::message::{Alive, NodeState, PushNode, socket_addr};
 
-/// Time for the other seeds to reply. Up to twice as much is added at random, so that two nodes that are each other's
-/// seeds do not swap their clusters.
+/// Time for the other seeds to reply. Up to twice as much is added at random, so that two nodes
+/// that are each other's seeds do not swap their clusters.
 const CLUSTER_SELECTION_DELAY: Duration = Duration::from_millis(400);
 /// Maximum age of a seed's reply that can still cause a move to its cluster.
 const REPLY_TTL: Duration = Duration::from_secs(3);
@@ -112,7 +114,8 @@ impl Node {
         }
     }
 
-    /// Contacts the missing seeds after a member has left: it may be one of them, or have followed one.
+    /// Contacts the missing seeds after a member has left: it may be one of them, or have followed
+    /// one.
     pub(super) fn retry_seeds_after_leave(&mut self, now: Instant, member: &Member) {
         if member.state == NodeState::Left && self.membership_in(&member.meta).is_some() {
             self.timers

@@ -16,7 +16,8 @@ use crate::wire::message::{NodeState, PushNode};
 /// Bytes of a row in a state exchange without name and metadata: field names and small fields.
 const ROW_OVERHEAD_BYTES: usize = 62;
 
-/// Time since the death of members that are dead from the start. Longer than dead members receive gossip.
+/// Time since the death of members that are dead from the start. Longer than dead members receive
+/// gossip.
 const DEAD_FOR: Duration = Duration::from_secs(3600);
 
 /// Row of a node's table, shared between nodes.

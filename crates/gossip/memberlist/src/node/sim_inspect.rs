@@ -86,7 +86,8 @@ impl Node {
     /// Returns a timer that is armed but should not be, or should be armed but is not.
     pub(crate) fn inconsistent_timer(&self) -> Option<impl std::fmt::Debug> {
         let probing = self.probe.is_some();
-        // No ping follows the last one of a round, and the arrival of requested messages cancels no timer.
+        // No ping follows the last one of a round, and the arrival of requested messages cancels no
+        // timer.
         let timers = [
             (
                 Timer::PingRetry,

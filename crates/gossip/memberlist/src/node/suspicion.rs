@@ -34,7 +34,8 @@ impl SuspicionTimeouts {
     /// Returns the timeouts for a table of `members` entries.
     pub(super) fn new(mult: u32, max_mult: u32, members: usize, probe_interval: Duration) -> Self {
         let scale = (members.max(1) as f64).log10().max(1.0);
-        // Go truncates the scale to thousandths. The same is done here, so that mixed clusters agree.
+        // Go truncates the scale to thousandths. The same is done here, so that mixed clusters
+        // agree.
         let thousandths = (1000.0 * scale) as u32;
         let min = probe_interval
             .saturating_mul(mult)
@@ -192,7 +193,8 @@ impl Suspicion {
         self.confirmations < wanted && !self.accusers.contains(accuser)
     }
 
-    /// Extends the timeout after a pause of this process, in which it could not receive a refutation.
+    /// Extends the timeout after a pause of this process, in which it could not receive a
+    /// refutation.
     pub(super) fn postpone(&mut self, by: Duration) {
         self.started += by;
         self.deadline += by;

@@ -1,4 +1,5 @@
-//! State exchanges (push/pull): schedule, choice of partners, local state, version checks and merge.
+//! State exchanges (push/pull): schedule, choice of partners, local state, version checks and
+//! merge.
 
 use std::time::{Duration, Instant};
 

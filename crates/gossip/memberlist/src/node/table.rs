@@ -283,7 +283,8 @@ impl MemberTable {
         (None, reaped)
     }
 
-    /// Returns up to `count` different entries for which `wanted` holds. Every set is equally likely.
+    /// Returns up to `count` different entries for which `wanted` holds. Every set is equally
+    /// likely.
     pub(super) fn sample(
         &self,
         rng: &mut Pcg64Mcg,

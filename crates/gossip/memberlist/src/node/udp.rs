@@ -2,9 +2,9 @@
 //! only allows TCP.
 //!
 //! Such a member counts as alive, but does not receive gossip. Each gossip datagram to it is
-//! therefore replaced by a state exchange, at most one per [`EXCHANGE_INTERVAL_MIN`]. Every kind of peer
-//! supports state exchanges, and they transfer members and messages in both directions. Pings by
-//! UDP continue, and the first ack ends this state.
+//! therefore replaced by a state exchange, at most one per [`EXCHANGE_INTERVAL_MIN`]. Every kind of
+//! peer supports state exchanges, and they transfer members and messages in both directions. Pings
+//! by UDP continue, and the first ack ends this state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -160,7 +160,8 @@ impl Node {
         }
     }
 
-    /// Requests a state exchange if gossip to this address may be lost. Returns whether it is certain to be lost.
+    /// Requests a state exchange if gossip to this address may be lost. Returns whether it is
+    /// certain to be lost.
     pub(super) fn replace_gossip_by_exchange(&mut self, to: SocketAddr) -> bool {
         let mut paths = self.udp_paths.paths.iter();
         let doubtful = paths.find(|(_, path)| path.addr == to);

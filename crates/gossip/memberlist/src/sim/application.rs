@@ -8,7 +8,8 @@ use crate::node::{Event, Member, Node, StreamRequest};
 
 /// An application on a simulated host. All times come from that host's clock.
 pub trait Application {
-    /// Handles an event of the node. Broadcasts go into `node`; requests for connections are returned.
+    /// Handles an event of the node. Broadcasts go into `node`; requests for connections are
+    /// returned.
     fn handle_event(&mut self, now: Instant, event: Event, node: &mut Node) -> Vec<StreamRequest>;
 
     /// Time of the next call to [`Application::handle_timeout`].

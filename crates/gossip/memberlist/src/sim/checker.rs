@@ -119,7 +119,8 @@ pub struct Checker {
     clusters: BTreeMap<String, String>,
     /// Highest incarnation that a node has had itself or that the scenario has forged, by name.
     genuine: BTreeMap<String, u32>,
-    /// Whether datagrams are damaged in transit, so that their contents may match no real announcement.
+    /// Whether datagrams are damaged in transit, so that their contents may match no real
+    /// announcement.
     damaged: bool,
     /// The extra invariants currently enabled.
     pub rules: Rules,
@@ -182,7 +183,8 @@ impl Checker {
         *highest = (*highest).max(incarnation);
     }
 
-    /// Returns a running host and a live member of its table that it has not pinged directly since `since`.
+    /// Returns a running host and a live member of its table that it has not pinged directly since
+    /// `since`.
     pub fn not_pinged(&self, since: Duration) -> Option<(String, String)> {
         let running = |view: &&NodeView| self.running.get(&view.name) == Some(&true);
         for view in self.views.iter().filter(running) {
@@ -262,7 +264,8 @@ impl Checker {
                     view.pinged.insert(target.clone(), now);
                     // A ping to a suspect must include the accusation: only the suspect can refute.
                     let has_accusation = matches!(messages.get(1), Some(Message::Suspect(suspect)) if suspect.node == *target);
-                    // The member was suspect before this step and still is, not only since the ping.
+                    // The member was suspect before this step and still is, not only since the
+                    // ping.
                     let before = view.rows.get(target);
                     let doubted = step == Step::Timeout
                         && before.is_some_and(|seen| seen.state == NodeState::Suspect)
@@ -499,7 +502,8 @@ impl Checker {
             !is_live(seen.state) && local.saturating_duration_since(seen.since) > keep
         };
         let silent_deaths = node.counters().silent_deaths > view.counters.silent_deaths;
-        // The end of a conflict check applies the death that a peer has declared, after the peer's suspicion.
+        // The end of a conflict check applies the death that a peer has declared, after the peer's
+        // suspicion.
         let reported = |counters: &Counters| counters.deaths_applied - counters.deaths_declared;
         let is_own_verdict =
             step == Step::Timeout && reported(node.counters()) == reported(&view.counters);

@@ -129,7 +129,8 @@ pub(super) struct Links {
     links: BTreeMap<(HostId, HostId), LinkFaults>,
     /// Side of each host; hosts beyond the end are on side 0.
     sides: Vec<u32>,
-    /// Pairs of different sides, from and to, between which traffic still passes: an asymmetric partition.
+    /// Pairs of different sides, from and to, between which traffic still passes: an asymmetric
+    /// partition.
     open: Vec<(u32, u32)>,
 }
 
@@ -167,7 +168,8 @@ impl Links {
             && self.link(from, to).firewall.is_none()
     }
 
-    /// Whether a datagram passes the firewall. `is_translated` tells whether it goes to a port of a NAT.
+    /// Whether a datagram passes the firewall. `is_translated` tells whether it goes to a port of a
+    /// NAT.
     pub(super) fn admits(
         &self,
         from: HostId,

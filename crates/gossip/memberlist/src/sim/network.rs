@@ -61,7 +61,8 @@ impl<A: Application> std::fmt::Debug for Network<A> {
 }
 
 impl Network {
-    /// Creates an empty network. `start` is only an origin: virtual time is independent of the real clock.
+    /// Creates an empty network. `start` is only an origin: virtual time is independent of the real
+    /// clock.
     pub fn new(seed: u64, start: Instant) -> Self {
         Self::with_applications(seed, start)
     }
@@ -340,8 +341,8 @@ impl<A: Application> Network<A> {
         self.prefill_tables_of(&all);
     }
 
-    /// Like [`Network::prefill_tables`] for the hosts in `part`. In their tables all other hosts have
-    /// been dead for an hour.
+    /// Like [`Network::prefill_tables`] for the hosts in `part`. In their tables all other hosts
+    /// have been dead for an hour.
     pub fn prefill_tables_of(&mut self, part: &[HostId]) {
         let mut inside = vec![false; self.hosts.len()];
         for &id in part {
@@ -371,13 +372,14 @@ impl<A: Application> Network<A> {
         self.hosts[id].application.as_ref()
     }
 
-    /// Gives access to the application of a host. Unlike [`Network::set_application`], this does not
-    /// schedule its timers.
+    /// Gives access to the application of a host. Unlike [`Network::set_application`], this does
+    /// not schedule its timers.
     pub fn application_mut(&mut self, id: HostId) -> &mut Option<A> {
         &mut self.hosts[id].application
     }
 
-    /// Calls `act` with a running application and its node, and opens the connections that it requests.
+    /// Calls `act` with a running application and its node, and opens the connections that it
+    /// requests.
     pub fn with_application(
         &mut self,
         id: HostId,
@@ -527,7 +529,8 @@ impl<A: Application> Network<A> {
         self.run_until(until, CHECK_INTERVAL, |_| false);
     }
 
-    /// Lets time pass until `done`, for `time` at most. Returns the time it took, or `None` on a timeout.
+    /// Lets time pass until `done`, for `time` at most. Returns the time it took, or `None` on a
+    /// timeout.
     pub fn wait_until(
         &mut self,
         time: Duration,

@@ -73,8 +73,8 @@ tally! {
         tables_exchanged,
         /// Connections refused, broken or delayed at random.
         streams_harmed,
-        /// Datagrams with parts that a node could not read. Zero between nodes of this implementation
-        /// on a network that does not damage datagrams.
+        /// Datagrams with parts that a node could not read. Zero between nodes of this
+        /// implementation on a network that does not damage datagrams.
         unreadable,
         /// Datagrams forged by the scenario.
         forged,

@@ -8,8 +8,8 @@
 //! Only the dialling side writes the label of a stream; both sides authenticate it. The version is
 //! not authenticated: changed from 1 to 0, it cuts the end off a message that ends like padding.
 //!
-//! This module does not interpret the content and draws no random numbers: the caller passes nonces.
-//! Both layers follow `security.go`, `label.go` and `net.go` of HashiCorp's memberlist.
+//! This module does not interpret the content and draws no random numbers: the caller passes
+//! nonces. Both layers follow `security.go`, `label.go` and `net.go` of HashiCorp's memberlist.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -225,7 +225,8 @@ impl Envelope {
         }
     }
 
-    /// Decrypts the envelope of a stream, which has a declared length of `sealed.len()` bytes. Returns the key, too.
+    /// Decrypts the envelope of a stream, which has a declared length of `sealed.len()` bytes.
+    /// Returns the key, too.
     pub(super) fn open_stream(&self, sealed: &[u8]) -> Result<(Vec<u8>, Key), WireError> {
         let Some(keyring) = &self.keyring else {
             return Err(EncryptionProblem::NotConfigured.into());

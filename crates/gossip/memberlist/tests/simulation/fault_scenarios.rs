@@ -1,5 +1,6 @@
-//! Fault scenarios: a single fault in a calm cluster, with an exactly known result and a time bound.
-//! The seed selects them. Any sequence of as many seeds as there are fault scenarios covers each.
+//! Fault scenarios: a single fault in a calm cluster, with an exactly known result and a time
+//! bound. The seed selects them. Any sequence of as many seeds as there are fault scenarios covers
+//! each.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,7 +30,8 @@ pub(super) enum FaultScenario {
     Confirmation,
     /// A live host is declared dead. It refutes, and all members accept it as alive again.
     FalseDeath,
-    /// A host crashes. All members declare it dead in time, never accept it as alive again, and reap it.
+    /// A host crashes. All members declare it dead in time, never accept it as alive again, and
+    /// reap it.
     Crash,
     /// A host loses power. As it is silent, it is declared dead within five probe intervals.
     PowerCut,
@@ -45,7 +47,8 @@ pub(super) enum FaultScenario {
     ShortFreeze,
     /// A host freezes for long. After waking it declares no member dead.
     LongFreeze,
-    /// A host freezes while it waits for an ack, and the ack is lost meanwhile. It suspects no member.
+    /// A host freezes while it waits for an ack, and the ack is lost meanwhile. It suspects no
+    /// member.
     FreezeDuringProbe,
     /// A host restarts, before or after its death was detected.
     Restart,
@@ -73,7 +76,8 @@ pub(super) enum FaultScenario {
 }
 
 impl FaultScenario {
-    /// All fault scenarios. The position of `Flood` gives it a seed with long datagrams in every band.
+    /// All fault scenarios. The position of `Flood` gives it a seed with long datagrams in every
+    /// band.
     pub(super) const ALL: [Self; 23] = [
         Self::Accusation,
         Self::Confirmation,

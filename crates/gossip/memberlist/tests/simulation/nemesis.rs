@@ -200,7 +200,8 @@ impl ScenarioRun {
                 } else {
                     elsewhere
                 };
-                // A host that is down must not be announced at an address where no node will ever answer.
+                // A host that is down must not be announced at an address where no node will ever
+                // answer.
                 if kind == 3 && self.network.node(about).is_none() {
                     return;
                 }

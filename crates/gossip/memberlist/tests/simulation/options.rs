@@ -1,6 +1,6 @@
-//! Options of a scenario: settings, faults and fault scenarios, all drawn from the seed. Every kind of fault
-//! is absent from about half of the runs (swarm testing). This also finds bugs that need a single
-//! kind of fault, or the absence of another.
+//! Options of a scenario: settings, faults and fault scenarios, all drawn from the seed. Every kind
+//! of fault is absent from about half of the runs (swarm testing). This also finds bugs that need a
+//! single kind of fault, or the absence of another.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;

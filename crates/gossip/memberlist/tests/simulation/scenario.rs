@@ -223,7 +223,8 @@ impl ScenarioRun {
         live.choose(&mut self.rng).copied().unwrap_or(0)
     }
 
-    /// Removes all faults. Seeds that are down are restarted, other hosts with a probability of one half.
+    /// Removes all faults. Seeds that are down are restarted, other hosts with a probability of one
+    /// half.
     pub(super) fn repair_all(&mut self) {
         self.network.set_faults(Faults::default());
         self.network.repair();
@@ -278,7 +279,8 @@ impl ScenarioRun {
         }
     }
 
-    /// Waits until all live hosts agree on the members, their states and addresses, and all records.
+    /// Waits until all live hosts agree on the members, their states and addresses, and all
+    /// records.
     pub(super) fn converge(&mut self, invariant: &'static str, bound: Duration) -> CheckResult {
         let live = self.live();
         let outcome = self.wait(invariant, bound, "agreement", |network| {
@@ -303,7 +305,8 @@ impl ScenarioRun {
         2 * (suspicion + 2 * cycle + settle) + exchanges + 2 * HEALING_DURATION_MAX
     }
 
-    /// Waits until dead members are reaped, queues and relays are empty, and all health scores are zero.
+    /// Waits until dead members are reaped, queues and relays are empty, and all health scores are
+    /// zero.
     pub(super) fn wait_until_idle(&mut self) -> CheckResult {
         let config = &self.options.config;
         let hosts = self.options.hosts as u32 + 2;

@@ -43,7 +43,8 @@ impl Axis {
         }
     }
 
-    /// Returns the position of `value`, from 0 to 1. Values outside the axis, and NaN, are moved to an end.
+    /// Returns the position of `value`, from 0 to 1. Values outside the axis, and NaN, are moved to
+    /// an end.
     pub(super) fn position(&self, value: f64) -> f64 {
         let (low, high) = (self.ticks[0], self.ticks[self.ticks.len() - 1]);
         let [value, low, high] = [value.max(low).min(high), low, high].map(self.scale);

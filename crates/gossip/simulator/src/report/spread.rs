@@ -1,7 +1,8 @@
 //! Aggregates the arrivals of many changes at many hosts to quantiles and a curve.
 //!
-//! Arrivals are counted in buckets, which take a few kilobytes per change for any number of hosts. A bucket contains
-//! the delays above the previous edge, up to and including its own edge, so a delay is never reported too short.
+//! Arrivals are counted in buckets, which take a few kilobytes per change for any number of hosts.
+//! A bucket contains the delays above the previous edge, up to and including its own edge, so a
+//! delay is never reported too short.
 
 use std::{sync::LazyLock, time::Duration};
 
@@ -20,14 +21,15 @@ const BUCKET_EDGE_MAX_NS: u64 = 24 * 3600 * 1_000_000_000;
 /// Thins out the curve: a new point replaces the previous one unless its time is at least this
 /// factor above the point before that.
 const CURVE_STEP: f64 = 1.02;
-/// Shares, in thousandths, that always have a point on the curve, at the first time they are reached.
+/// Shares, in thousandths, that always have a point on the curve, at the first time they are
+/// reached.
 const CURVE_MARKS: [u64; 3] = [500, 990, 999];
 
 /// Upper edge of each bucket, in nanoseconds.
 static EDGES_NS: LazyLock<Vec<u64>> = LazyLock::new(edges_ns);
 
-/// Records changes and their arrivals. Times are virtual, since the start of the run; arrivals may be recorded in any
-/// order.
+/// Records changes and their arrivals. Times are virtual, since the start of the run; arrivals may
+/// be recorded in any order.
 #[derive(Debug)]
 pub struct SpreadRecorder {
     hosts_to_reach: u64,
@@ -38,7 +40,8 @@ pub struct SpreadRecorder {
 }
 
 impl SpreadRecorder {
-    /// `hosts_to_reach` is the number of hosts that each change must reach: usually all but its own.
+    /// `hosts_to_reach` is the number of hosts that each change must reach: usually all but its
+    /// own.
     pub fn new(hosts_to_reach: u32) -> Self {
         Self {
             hosts_to_reach: hosts_to_reach.into(),
@@ -47,7 +50,8 @@ impl SpreadRecorder {
         }
     }
 
-    /// Records a change made at `at` and returns its number; `None` if there are `CHANGES_MAX` changes already.
+    /// Records a change made at `at` and returns its number; `None` if there are `CHANGES_MAX`
+    /// changes already.
     pub fn record_change(&mut self, at: Duration) -> Option<usize> {
         let number = self.changes.len();
         (number < CHANGES_MAX).then(|| {
@@ -59,7 +63,8 @@ impl SpreadRecorder {
     /// Records the arrival of `change` at one more host. Must be called once per host.
     ///
     /// # Panics
-    /// If the simulation miscounts: the change is unknown or later than `at`, or has reached every host already.
+    /// If the simulation miscounts: the change is unknown or later than `at`, or has reached every
+    /// host already.
     pub fn record_arrival(&mut self, change: usize, at: Duration) {
         let (made, delays) = &mut self.changes[change];
         assert!(
@@ -129,8 +134,8 @@ impl Delays {
         self.max_ns = self.max_ns.max(delay_ns);
     }
 
-    /// Returns an upper bound for the delay with this rank, from 1: the edge of its bucket, but at most the longest
-    /// delay, which is known exactly. `None` if there are fewer delays.
+    /// Returns an upper bound for the delay with this rank, from 1: the edge of its bucket, but at
+    /// most the longest delay, which is known exactly. `None` if there are fewer delays.
     fn delay_at_rank_ns(&self, rank: u64) -> Option<u64> {
         let mut seen = 0;
         let bucket = self.buckets.iter().position(|count| {
@@ -182,8 +187,8 @@ fn edges_ns() -> Vec<u64> {
     edges
 }
 
-/// Returns quantiles of `count` values by nearest rank, in milliseconds. `of_rank` returns the value of a rank, from 1,
-/// in nanoseconds.
+/// Returns quantiles of `count` values by nearest rank, in milliseconds. `of_rank` returns the
+/// value of a rank, from 1, in nanoseconds.
 fn quantiles(count: u64, of_rank: impl Fn(u64) -> Option<u64>) -> Option<Quantiles> {
     let at = |thousandths: u64| of_rank((count * thousandths).div_ceil(1_000).max(1)).map(ms);
     Some(Quantiles {

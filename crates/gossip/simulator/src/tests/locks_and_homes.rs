@@ -23,7 +23,8 @@ use crate::simulated_cluster::{instance, name};
 
 /// Resolution of timers and delays.
 const STEP: Duration = Duration::from_millis(100);
-/// Time from the repair until all is settled: seeds are retried and homes compared every 60 s, and a lock lasts for 30 s.
+/// Time from the repair until all is settled: seeds are retried and homes compared every 60 s, and
+/// a lock lasts for 30 s.
 const RECOVERY_MAX: Duration = Duration::from_secs(300);
 /// A service whose home stays, and one whose home operators change.
 const DATABASE: &str = "shop/db";
@@ -267,7 +268,8 @@ impl LockSimulation {
         }
     }
 
-    /// Brings the members and the view of an agent up to date, as its writer does. Returns whether they have changed.
+    /// Brings the members and the view of an agent up to date, as its writer does. Returns whether
+    /// they have changed.
     fn refresh(&mut self, id: HostId) -> bool {
         let (network, agent) = (&self.machines.network, self.agents[id].as_mut().unwrap());
         let (node, catalog) = (

@@ -1,6 +1,6 @@
-//! Random matrices of one-way paths among 2 to 6 hosts, with NAT, any seeds, and restarts. Two members that reach each other in
-//! both directions keep each other's services, and soon after the repair all hosts are one cluster. `STORY_SEEDS` and
-//! `STORY_FIRST` select the runs.
+//! Random matrices of one-way paths among 2 to 6 hosts, with NAT, any seeds, and restarts. Two
+//! members that reach each other in both directions keep each other's services, and soon after the
+//! repair all hosts are one cluster. `STORY_SEEDS` and `STORY_FIRST` select the runs.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -193,7 +193,8 @@ impl Site {
         self.check(&self.possible_uses())
     }
 
-    /// Opens all paths. Returns the time until the hosts are one cluster, which they have to stay from `limit` on.
+    /// Opens all paths. Returns the time until the hosts are one cluster, which they have to stay
+    /// from `limit` on.
     fn repair(&mut self, limit: Duration) -> Result<Duration, String> {
         self.note("repair");
         self.machines.network.repair();

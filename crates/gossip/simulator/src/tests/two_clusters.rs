@@ -1,6 +1,7 @@
-//! Two clusters of equal name on one network, with random partitions, restarts, changed seeds, reused addresses and
-//! copied state. At no time does a host list a member or service that only the other cluster has had, and after each
-//! fault both clusters are whole. `STORY_SEEDS` and `STORY_FIRST` select the runs.
+//! Two clusters of equal name on one network, with random partitions, restarts, changed seeds,
+//! reused addresses and copied state. At no time does a host list a member or service that only the
+//! other cluster has had, and after each fault both clusters are whole. `STORY_SEEDS` and
+//! `STORY_FIRST` select the runs.
 
 use std::{collections::BTreeSet, time::Duration};
 

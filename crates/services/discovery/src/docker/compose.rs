@@ -1,7 +1,7 @@
 //! Labels that Compose gives its containers, and their meaning for services. Pure.
 //!
-//! An image that was committed from a container of `docker compose run` inherits its label. Its containers are announced only
-//! with `-l com.docker.compose.oneoff=False`.
+//! An image that was committed from a container of `docker compose run` inherits its label. Its
+//! containers are announced only with `-l com.docker.compose.oneoff=False`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -89,8 +89,8 @@ pub(super) fn required_jobs(container: &Container) -> impl Iterator<Item = Strin
     })
 }
 
-/// A warning for each service with containers of several projects, as when staging runs beside production from one file.
-/// `containers` has the service and the project of each.
+/// A warning for each service with containers of several projects, as when staging runs beside
+/// production from one file. `containers` has the service and the project of each.
 pub(super) fn shared_service_warnings<'a>(
     containers: impl IntoIterator<Item = (&'a str, &'a str)>,
 ) -> Vec<Problem> {

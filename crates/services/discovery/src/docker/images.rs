@@ -21,7 +21,8 @@ pub struct ServiceImage {
     pub project: String,
     /// Short ID of the image.
     pub id: String,
-    /// `REPOSITORY@DIGEST`. Unlike the ID, these are the same for all architectures and image stores.
+    /// `REPOSITORY@DIGEST`. Unlike the ID, these are the same for all architectures and image
+    /// stores.
     pub digests: Vec<String>,
     /// Whether Compose built the image.
     pub is_built: bool,

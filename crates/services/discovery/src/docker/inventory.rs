@@ -32,7 +32,8 @@ impl Inventories {
         self.hosts.iter().find(|inventory| inventory.host == host)
     }
 
-    /// Adds a host's response. The hosts stay sorted, so that a repeated command names the same one.
+    /// Adds a host's response. The hosts stay sorted, so that a repeated command names the same
+    /// one.
     pub fn add(&mut self, host: String, answer: Option<Inventory>) {
         match answer {
             Some(inventory) => {

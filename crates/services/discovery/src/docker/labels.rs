@@ -1,10 +1,10 @@
 //! Converts containers to service instances. Name, health check and proxy mode come from the
 //! labels; the `ports` module provides the ports. Pure.
 //!
-//! The rules are those of Go Sidecar's labels, with these differences: a published port is announced only
-//! with an address of its own binding, duplicate ports are merged, a container can be announced by its own
-//! address, a labelled port needs no publication, and labels without effect or with dangerous values are reported with a remedy (`remedy`,
-//! `typos`, `variables`).
+//! The rules are those of Go Sidecar's labels, with these differences: a published port is
+//! announced only with an address of its own binding, duplicate ports are merged, a container can
+//! be announced by its own address, a labelled port needs no publication, and labels without effect
+//! or with dangerous values are reported with a remedy (`remedy`, `typos`, `variables`).
 
 mod ports;
 mod remedy;
@@ -162,7 +162,8 @@ pub(super) fn has_network_label(container: &Container) -> bool {
     container.label(NETWORK).is_some()
 }
 
-/// Whether neither `-p` nor the label `SidecarNetwork` opens a port of the container to other hosts.
+/// Whether neither `-p` nor the label `SidecarNetwork` opens a port of the container to other
+/// hosts.
 fn is_unpublished(container: &Container, port: u16) -> bool {
     let is_published = |listed: &PublishedPort| {
         listed.private() == port
@@ -356,7 +357,8 @@ fn own_network(container: &Container, advertise_ip: IpAddr) -> Option<ContainerN
     let ports = container.ports().iter();
     let mut published: Vec<u16> = ports.filter_map(PublishedPort::public).collect();
     published.sort_unstable();
-    // Rootless Podman lists no addresses, but only a container with a network of its own publishes ports.
+    // Rootless Podman lists no addresses, but only a container with a network of its own publishes
+    // ports.
     if (addresses.is_empty() && published.is_empty()) || addresses.contains(&advertise_ip) {
         return None;
     }

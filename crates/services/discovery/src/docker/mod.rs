@@ -3,9 +3,10 @@
 //! The `watcher` subscribes to Docker's events, lists the containers, then applies the events. It
 //! lists again every 30 s and after every reconnect, in case an event was lost. While the daemon is
 //! unreachable, its containers stay announced until the kernel shows that they have exited
-//! (`watcher::address_ownership`), a new daemon starts (`watcher::restart`) or the hold time expires. An
-//! event takes precedence over a listing, which may be older (`watcher::tracked`). If an event does
-//! not carry the changed data, the container is refreshed shortly afterwards (`rechecks`).
+//! (`watcher::address_ownership`), a new daemon starts (`watcher::restart`) or the hold time
+//! expires. An event takes precedence over a listing, which may be older (`watcher::tracked`). If
+//! an event does not carry the changed data, the container is refreshed shortly afterwards
+//! (`rechecks`).
 //!
 //! `published` tracks the ports that containers publish, including stopped containers, for this
 //! host's proxy. `observation` and `watcher::sockets` track the ports on which project containers

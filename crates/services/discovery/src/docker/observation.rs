@@ -23,8 +23,8 @@ const START_PERIOD: Duration = Duration::from_secs(60);
 /// respectively.
 const START_INTERVAL: Duration = Duration::from_millis(200);
 const INTERVAL: Duration = Duration::from_secs(8);
-/// Intervals between forced reads ([`ForcedReads`]) for new containers and for all others. One read takes
-/// up to 7 ms.
+/// Intervals between forced reads ([`ForcedReads`]) for new containers and for all others. One read
+/// takes up to 7 ms.
 const START_FORCED_READ_INTERVAL: Duration = Duration::from_millis(300);
 const FORCED_READ_INTERVAL: Duration = Duration::from_secs(30);
 /// How long to wait for Docker's exit event once a container's processes have disappeared.

@@ -1,8 +1,8 @@
 //! Schedules delayed refreshes of containers, because some Docker events arrive before the API
 //! reflects the change. Pure.
 //!
-//! Podman 4 sends `health_status` before it stores the result. Docker sends `connect` and `disconnect` before it lists
-//! the new ports.
+//! Podman 4 sends `health_status` before it stores the result. Docker sends `connect` and
+//! `disconnect` before it lists the new ports.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -29,7 +29,8 @@ impl Recheck {
 }
 
 impl Rechecks {
-    /// Schedules the refreshes after an event. They replace those of an earlier event of the container.
+    /// Schedules the refreshes after an event. They replace those of an earlier event of the
+    /// container.
     pub(super) fn schedule(&mut self, id: &str, event_at: Instant) {
         let recheck = Recheck { event_at, next: 0 };
         self.0.insert(id.to_owned(), recheck);

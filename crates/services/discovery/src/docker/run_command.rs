@@ -224,7 +224,8 @@ impl<'a> RunCommand<'a> {
         Ok(())
     }
 
-    /// Returns the command that pipes the variables into `docker run`; empty if all are those of the image.
+    /// Returns the command that pipes the variables into `docker run`; empty if all are those of
+    /// the image.
     fn add_environment(&mut self) -> Result<String, String> {
         let variables = &self.old["Config"]["Env"];
         if is_unset(variables) || *variables == self.image["Config"]["Env"] {

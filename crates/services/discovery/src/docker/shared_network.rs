@@ -1,5 +1,5 @@
-//! Containers that use the network of another container: `docker run --net container:NAME`, in Compose
-//! `network_mode: service:NAME`. Pure.
+//! Containers that use the network of another container: `docker run --net container:NAME`, in
+//! Compose `network_mode: service:NAME`. Pure.
 //!
 //! Docker lists ports and networks only for the container that owns the network; Podman lists them
 //! for each container. If the owner exits or restarts, the containers that share its network have
@@ -15,7 +15,8 @@ const CHAIN_MAX: usize = 8;
 pub(super) enum ContainerNetwork<'a> {
     /// The container's own network, or the host's.
     Own,
-    /// The network of the last of these containers. Each uses the network of the next; there is at least one.
+    /// The network of the last of these containers. Each uses the network of the next; there is at
+    /// least one.
     Shared(Vec<&'a Container>),
     /// The network of a container that is not listed as running, by its full ID.
     Absent(&'a str),

@@ -1,5 +1,5 @@
-//! Log summary of the first listing: the number of containers that clients reach, and the reasons for the
-//! others. Pure.
+//! Log summary of the first listing: the number of containers that clients reach, and the reasons
+//! for the others. Pure.
 
 use std::collections::BTreeMap;
 

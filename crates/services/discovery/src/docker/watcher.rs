@@ -232,8 +232,8 @@ impl DockerWatcher {
         self.await_restart().await?;
         self.client.negotiate().await?;
 
-        // Subscribe before the listing, so that no change falls between the two. The engine replays the events since the
-        // previous session.
+        // Subscribe before the listing, so that no change falls between the two. The engine replays
+        // the events since the previous session.
         let since = self.latest_event.map(|at| at.saturating_add(1));
         let mut stream = self.client.events(since).await?;
         self.resync().await?;

@@ -1,5 +1,6 @@
-//! Parser for a kubeconfig, the file that `kubectl` reads: the server, the trusted certificates and the
-//! credentials of its current context. Errors name a key of the file and what is expected there, and repeat no value.
+//! Parser for a kubeconfig, the file that `kubectl` reads: the server, the trusted certificates and
+//! the credentials of its current context. Errors name a key of the file and what is expected
+//! there, and repeat no value.
 
 use std::path::Path;
 
@@ -161,7 +162,8 @@ async fn load(path: &Path, plugins: &mut PluginRunner) -> Result<ClusterCredenti
     })
 }
 
-/// URL of the server. Like kubectl, accepts one without a scheme, which means HTTPS where TLS is configured.
+/// URL of the server. Like kubectl, accepts one without a scheme, which means HTTPS where TLS is
+/// configured.
 fn server_url(cluster: &Cluster, has_tls_settings: bool) -> Result<Uri, &'static str> {
     let text = non_empty(&cluster.server).ok_or("server: it is not set")?;
     let url = match text.contains("://") {

@@ -68,8 +68,8 @@ pub struct KubernetesConfig {
     pub hold: Option<Duration>,
 }
 
-/// Follows the API until `shutdown`, or until the receiver of `events` is closed. `node` is the name of this host, in
-/// gossip and in the cluster.
+/// Follows the API until `shutdown`, or until the receiver of `events` is closed. `node` is the
+/// name of this host, in gossip and in the cluster.
 pub async fn run(
     config: KubernetesConfig,
     node: String,

@@ -147,7 +147,8 @@ pub(super) struct KubeService {
     pub(super) service: String,
     /// Labels of the pods that get its traffic; empty if its endpoints are managed otherwise.
     pub(super) selector: Labels,
-    /// Address families, `IPv4` and `IPv6`, the preferred one first; empty if the server reports none.
+    /// Address families, `IPv4` and `IPv6`, the preferred one first; empty if the server reports
+    /// none.
     pub(super) families: Vec<String>,
     /// Ports that are reachable on every node.
     pub(super) ports: Vec<NodePort>,

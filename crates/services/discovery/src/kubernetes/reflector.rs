@@ -1,7 +1,8 @@
-//! Watch loop for one kind of objects. `watch` determines the requests and `transport` sends them. This
-//! module decides on the delay before a retry, and on the errors to report.
+//! Watch loop for one kind of objects. `watch` determines the requests and `transport` sends them.
+//! This module decides on the delay before a retry, and on the errors to report.
 //!
-//! All objects are listed again after an outage and at least every 15 min, so the agent also follows a restored etcd.
+//! All objects are listed again after an outage and at least every 15 min, so the agent also
+//! follows a restored etcd.
 
 use std::{pin::Pin, time::Duration};
 

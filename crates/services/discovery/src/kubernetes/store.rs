@@ -1,7 +1,8 @@
 //! Instances derived from the objects of the cluster, with their nodes and ports. Pure.
 //!
-//! A pod is an instance; the Services with its `ServiceName` in its namespace determine the ports of its
-//! node that lead to it. No events are sent before pods, Services and nodes have each been listed once.
+//! A pod is an instance; the Services with its `ServiceName` in its namespace determine the ports
+//! of its node that lead to it. No events are sent before pods, Services and nodes have each been
+//! listed once.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -28,7 +28,8 @@ use net::{
 
 /// Maximum size of a page of a listing.
 const PAGE_BYTES_MAX: usize = 64 << 20;
-/// Minimum interval between watches, so that a server that ends each at once is not queried continuously.
+/// Minimum interval between watches, so that a server that ends each at once is not queried
+/// continuously.
 const WATCH_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// Idle timeout of a watch, in case the server's closing of it was lost on the network.
 const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS + 5);
@@ -81,7 +82,8 @@ impl Transport {
         }
     }
 
-    /// Sends a request. If the server rejects the credentials, reads the files again and retries once.
+    /// Sends a request. If the server rejects the credentials, reads the files again and retries
+    /// once.
     pub(super) async fn send_request(
         &mut self,
         api_request: &ApiRequest,

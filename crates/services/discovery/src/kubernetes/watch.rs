@@ -1,9 +1,9 @@
 //! The Kubernetes list-and-watch protocol for one kind of object: builds the next request and
 //! interprets the responses. Pure.
 //!
-//! A listing comes first, in pages; then a watch reports every later change. A watch may end anywhere, even
-//! within a line: the next one continues after the last reported change. If the server no longer has the
-//! changes since then, the listing starts over.
+//! A listing comes first, in pages; then a watch reports every later change. A watch may end
+//! anywhere, even within a line: the next one continues after the last reported change. If the
+//! server no longer has the changes since then, the listing starts over.
 //!
 //! API servers have caches of different ages. Only the first listing may come from such a cache;
 //! later ones are consistent reads, as an older state would revive pods that have terminated.

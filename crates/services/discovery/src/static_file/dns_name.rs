@@ -71,7 +71,8 @@ impl DnsName {
         }
     }
 
-    /// Returns the ports to test. `local_ip` is the address at which this host gets the connections to its advertised one.
+    /// Returns the ports to test. `local_ip` is the address at which this host gets the connections
+    /// to its advertised one.
     pub(super) fn ports_to_test(
         &self,
         alternatives: &[IpAddr],

@@ -1,10 +1,11 @@
 //! DNS names in the `IP` of static ports.
 //!
-//! The announcing host resolves them, so all hosts route to the same address, whatever their version or name servers. The ID of
-//! an instance depends on the name, so its drain and health survive a change of the address.
+//! The announcing host resolves them, so all hosts route to the same address, whatever their
+//! version or name servers. The ID of an instance depends on the name, so its drain and health
+//! survive a change of the address.
 //!
-//! Two kinds of ports are announced as written, for readers of the catalog that resolve names themselves: those whose name has
-//! never resolved, and those without a service port.
+//! Two kinds of ports are announced as written, for readers of the catalog that resolve names
+//! themselves: those whose name has never resolved, and those without a service port.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,7 +31,8 @@ use super::{
 };
 use crate::Instance;
 
-/// Interval between lookups of a name, and between tests of its ports. The resolver's cache answers most lookups.
+/// Interval between lookups of a name, and between tests of its ports. The resolver's cache answers
+/// most lookups.
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of former addresses in a record, which has to fit into a datagram.
 const FORMER_ADDRESSES_MAX: usize = 8;
@@ -83,7 +85,8 @@ impl DnsNames {
         }
     }
 
-    /// Follows the names of `instances` from now on, and waits for the addresses of new ones, at most for `timeout`.
+    /// Follows the names of `instances` from now on, and waits for the addresses of new ones, at
+    /// most for `timeout`.
     pub async fn follow(&mut self, instances: &[Instance], timeout: Duration) {
         self.set_instances(instances);
         self.tracker.wait_for_first_results(timeout).await;
@@ -173,7 +176,8 @@ impl DnsNames {
         source_towards(self.advertise_ip).unwrap_or(self.advertise_ip)
     }
 
-    /// Acts on the results of tests and on the time, and schedules the next tests. Returns whether a record may have to change.
+    /// Acts on the results of tests and on the time, and schedules the next tests. Returns whether
+    /// a record may have to change.
     fn evaluate(&mut self, tests: &PortTests) -> bool {
         let (now, local_ip) = (Instant::now(), self.local_ip());
         let failing = self.host_tx.borrow().failing_targets.clone();
@@ -221,7 +225,8 @@ impl DnsNames {
         });
     }
 
-    /// Writes the current and the former addresses into the record of `instance`. Returns whether that has changed.
+    /// Writes the current and the former addresses into the record of `instance`. Returns whether
+    /// that has changed.
     pub fn apply(&self, instance: &mut Instance) -> bool {
         let service = &mut instance.service;
         let written = instance

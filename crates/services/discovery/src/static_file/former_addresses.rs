@@ -92,8 +92,9 @@ impl FormerAddresses {
 mod tests {
     use super::*;
 
-    /// Runs an hour in which the name goes to the next of `servers` addresses at these seconds. Returns the seconds at which a
-    /// client loses its connection, after which it connects to the current address.
+    /// Runs an hour in which the name goes to the next of `servers` addresses at these seconds.
+    /// Returns the seconds at which a client loses its connection, after which it connects to the
+    /// current address.
     fn disconnects(servers: u8, changes_at: impl Fn(u64) -> bool) -> Vec<u64> {
         let (start, address) = (Instant::now(), |server| IpAddr::from([10, 0, 0, server]));
         let mut former = FormerAddresses::default();

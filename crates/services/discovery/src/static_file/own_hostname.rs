@@ -1,12 +1,13 @@
-//! The host's own name in the static file. Many systems resolve it to a loopback address, which no other host can use. Pure.
+//! The host's own name in the static file. Many systems resolve it to a loopback address, which no
+//! other host can use. Pure.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 /// The address that Debian and Ubuntu give to the host's name and its aliases.
 const HOSTNAME_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
 
-/// Returns whether `name` resolves to the loopback `address` only because it is one of the `hostnames`. Any other name with such
-/// an address is meant to stay on its host, like `localhost`.
+/// Returns whether `name` resolves to the loopback `address` only because it is one of the
+/// `hostnames`. Any other name with such an address is meant to stay on its host, like `localhost`.
 pub(super) fn is_own_name(name: &str, address: IpAddr, hostnames: &[String]) -> bool {
     let first_label = |name: &str| name.split('.').next().unwrap_or(name).to_ascii_lowercase();
     let is_hostname = |hostname: &String| first_label(hostname) == first_label(name);

@@ -1,7 +1,8 @@
 //! Default port for checks without an address, and the container behind a port. Pure.
 //!
-//! For a check, published ports come before unpublished ones, and each group is sorted by container port. Static ports keep the file's
-//! order. A container that publishes only UDP ports gets no default check.
+//! For a check, published ports come before unpublished ones, and each group is sorted by container
+//! port. Static ports keep the file's order. A container that publishes only UDP ports gets no
+//! default check.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -16,7 +17,8 @@ use net::connector::Address;
 const REMEDIES_MAX: usize = 4;
 /// ServicePort in remedies for instances that have none.
 const SERVICE_PORT_EXAMPLE: u16 = 10080;
-/// Ports of servers that do not speak HTTP. Those that HTTP servers use as well, such as 9000 and 9092, are left out.
+/// Ports of servers that do not speak HTTP. Those that HTTP servers use as well, such as 9000 and
+/// 9092, are left out.
 const NOT_HTTP: [u16; 34] = [
     21, 22, 23, 53, 389, 445, 636, // FTP, SSH, Telnet, DNS, LDAP, SMB
     25, 110, 143, 465, 587, 993, 995, // mail
@@ -48,7 +50,8 @@ pub(super) fn default_authority(instance: &Instance, advertise_ip: IpAddr) -> Op
 }
 
 /// The first TCP port with a ServicePort; without one, the first TCP port. Ports of a container are
-/// taken in order of the container port, since engines list them in any order. Private ports come last.
+/// taken in order of the container port, since engines list them in any order. Private ports come
+/// last.
 pub(super) fn default_port(instance: &Instance) -> Option<&Port> {
     let ports = instance.service.port_list().iter();
     let tcp = ports.filter(|port| port.protocol() == Some(Protocol::Tcp));
@@ -68,8 +71,9 @@ pub(super) fn is_unchecked(instance: &Instance) -> bool {
         && default_port(instance).is_none_or(Port::is_private)
 }
 
-/// Whether the [`default_port`] is known not to speak HTTP, by its number in the container. All ports of an unlabelled
-/// container count: the image of a database exposes the usual one even if the server listens at another.
+/// Whether the [`default_port`] is known not to speak HTTP, by its number in the container. All
+/// ports of an unlabelled container count: the image of a database exposes the usual one even if
+/// the server listens at another.
 pub(super) fn is_known_not_http(instance: &Instance) -> bool {
     let inside = default_port(instance).map(|port| container_port_of(instance, port));
     let others = instance
@@ -94,8 +98,8 @@ fn binding_of<'a>(instance: &'a Instance, port: &Port) -> Option<&'a Binding> {
 }
 
 /// The endpoints inside the container to which the engine forwards connections to `address`. `None`
-/// if `address` is no published port of the instance, or is the container's own; empty if the engine
-/// lists no address of the container.
+/// if `address` is no published port of the instance, or is the container's own; empty if the
+/// engine lists no address of the container.
 pub(super) fn container_endpoints(
     instance: &Instance,
     address: &Address,

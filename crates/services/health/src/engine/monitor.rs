@@ -39,9 +39,9 @@ struct CarriedState {
 }
 
 impl<P: Probe> HealthChecker<P> {
-    /// Starts to check an instance, or restarts the check after a change. A changed instance keeps its
-    /// status until the new check has decided: the old results are the best available. So does an instance
-    /// that replaces its `predecessor`.
+    /// Starts to check an instance, or restarts the check after a change. A changed instance keeps
+    /// its status until the new check has decided: the old results are the best available. So does
+    /// an instance that replaces its `predecessor`.
     pub(super) fn monitor(
         &mut self,
         mut instance: Instance,
@@ -54,7 +54,8 @@ impl<P: Probe> HealthChecker<P> {
         let mut previous = self.monitored.remove(id);
         let plan = self.plan(&instance, previous.as_ref());
 
-        // A change that does not affect the check leaves its task running, and so keeps its schedule.
+        // A change that does not affect the check leaves its task running, and so keeps its
+        // schedule.
         let unaffected = previous
             .take_if(|previous| previous.plan == plan && previous.service == instance.service);
         if let Some(mut monitored) = unaffected {
@@ -106,7 +107,8 @@ impl<P: Probe> HealthChecker<P> {
             Some(previous) => previous.state.clone(),
             None => self.inherited_state(predecessor),
         };
-        // The status stays, but the results of another check do not count towards the thresholds of this one.
+        // The status stays, but the results of another check do not count towards the thresholds of
+        // this one.
         if !previous.is_some_and(|previous| previous.plan.is_same_check(plan)) {
             let (name, instance) = (&service.name, &service.id);
             let (kind, check) = (plan.kind.as_str(), &plan.check);
@@ -124,7 +126,8 @@ impl<P: Probe> HealthChecker<P> {
         state: CheckState,
         kept: CarriedState,
     ) -> MonitoredInstance {
-        // Outcomes of the previous task may still be queued. The new generation makes `handle_outcome` drop them.
+        // Outcomes of the previous task may still be queued. The new generation makes
+        // `handle_outcome` drop them.
         self.generation += 1;
         let container = listening::ExaminedContainer::from_instance(&instance)
             .filter(|_| plan.crash().is_none());
@@ -163,7 +166,8 @@ impl<P: Probe> HealthChecker<P> {
         }
     }
 
-    /// Stores an instance whose check has begun, and shows its status and problems. Returns the update for the catalog.
+    /// Stores an instance whose check has begun, and shows its status and problems. Returns the
+    /// update for the catalog.
     fn publish(&mut self, mut monitored: MonitoredInstance) -> LocalUpdate {
         monitored.report();
         let update = monitored.update();

@@ -45,7 +45,8 @@ impl MonitoredInstance {
         self.starting_until.is_some() && !self.plan.check.is_constant()
     }
 
-    /// The problem of a container that refuses its clients although its check, such as a HEALTHCHECK, does not fail.
+    /// The problem of a container that refuses its clients although its check, such as a
+    /// HEALTHCHECK, does not fail.
     fn connection_refused_problem(&self) -> Option<Problem> {
         let fault = self.fault.as_ref().filter(|fault| fault.is_certain)?;
         let problem = self.warning(" cannot be reached").because(&fault.cause);

@@ -67,7 +67,8 @@ impl<P: Probe> CheckTask<P> {
             let started = Instant::now();
             let mut outcome = None;
             if check_at.is_some_and(|at| at <= started) {
-                // Boxed, so that the tasks of a thousand instances do not hold this memory between two checks.
+                // Boxed, so that the tasks of a thousand instances do not hold this memory between
+                // two checks.
                 let checked = Box::pin(self.check(&mut check, &mut trial, policy.timeout)).await;
                 let due = schedule.next_check_at(started, Instant::now(), checked.result.is_ok());
                 check_at = (!check.is_constant()).then_some(due);

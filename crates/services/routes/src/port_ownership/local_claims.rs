@@ -184,7 +184,8 @@ impl LocalClaims {
         self.entries.get(claim).map(|entry| entry.state)
     }
 
-    /// Returns the claims whose local state has changed since the last call, with `None` for those that are forgotten.
+    /// Returns the claims whose local state has changed since the last call, with `None` for those
+    /// that are forgotten.
     pub fn take_changed(&mut self) -> Vec<(PortClaim, Option<LocalClaimState>)> {
         let changed = std::mem::take(&mut self.changed).into_iter();
         let changed = changed.map(|claim| (self.local_state(&claim), claim));
@@ -288,8 +289,8 @@ impl LocalClaims {
         self.waits.deadlines().next().map(|(until, _)| *until)
     }
 
-    /// Decides a claim of these instances of this host, given all live records that concern it. Returns whether its state
-    /// has changed.
+    /// Decides a claim of these instances of this host, given all live records that concern it.
+    /// Returns whether its state has changed.
     ///
     /// Instances older than this agent may have held the port under a previous agent that left no
     /// trace of it. They compete by age, as they did then, with a holder whose claim
@@ -358,8 +359,9 @@ impl LocalClaims {
         before != Some(decided.claim_state())
     }
 
-    /// Once a minute, forgets the reservations that have ended, and the claims that were not `in_use` twice in a row. The delay
-    /// keeps a local state while a container is replaced, and while a host shuts down or starts its containers.
+    /// Once a minute, forgets the reservations that have ended, and the claims that were not
+    /// `in_use` twice in a row. The delay keeps a local state while a container is replaced, and
+    /// while a host shuts down or starts its containers.
     pub fn sweep(&mut self, in_use: impl FnOnce() -> BTreeSet<PortClaim>, now: Instant) {
         if now < *self.swept_at.get_or_insert(now) + RESERVED_FOR {
             return;
@@ -535,12 +537,14 @@ fn wanted_state(
     match (current, survey.proven.or(reserved.own), check) {
         // A failed check never takes a port away: its clients would reach another service.
         (Holding | Acting, ..) => current,
-        // The port belongs to the service, so a further or replacing instance needs no check of its own.
+        // The port belongs to the service, so a further or replacing instance needs no check of its
+        // own.
         (_, Some(inherited), _) => LocalClaimState::from_claim_state(inherited),
         (Untried, None, ClaimCheckResult::Passed) => Holding,
         // Rule 4: a container that has never worked must not keep the port from one that may.
         (Untried, None, ClaimCheckResult::Failed) if survey.has_conflict => Waiting,
-        // Rule 3. Without the check, two broken claims would pass the port back and forth by rule 4.
+        // Rule 3. Without the check, two broken claims would pass the port back and forth by rule
+        // 4.
         (Waiting, None, ClaimCheckResult::Passed) if is_free => wait.next_state(),
         (Untried | Waiting, None, _) => current,
     }

@@ -9,7 +9,8 @@ use catalog::{Change, ClaimState, Now, PortClaim, Status};
 
 use super::workload_identity::WorkloadIdentity;
 
-/// Time for which a service without an instance keeps its ports: enough to replace a container or to restart an agent.
+/// Time for which a service without an instance keeps its ports: enough to replace a container or
+/// to restart an agent.
 pub const RESERVED_FOR: Duration = Duration::from_secs(60);
 /// Maximum number of reservations. Beyond this, freed ports are not reserved.
 const RESERVATIONS_MAX: usize = 1 << 17;
@@ -21,7 +22,8 @@ pub(super) struct Reservation {
     pub(super) until: Instant,
     /// Whether the holder's host is lost, and may still be running it.
     pub(super) is_holder_lost: bool,
-    /// Whether the service has the default name, its image reference, which changes with each version.
+    /// Whether the service has the default name, its image reference, which changes with each
+    /// version.
     is_named_after_image: bool,
 }
 
@@ -35,13 +37,15 @@ pub(super) struct Reservations {
 }
 
 impl Reservations {
-    /// Returns the state with which the service of a claim has left its port, while that is reserved for it.
+    /// Returns the state with which the service of a claim has left its port, while that is
+    /// reserved for it.
     pub(super) fn state_of(&self, claim: &PortClaim, now: Instant) -> Option<ClaimState> {
         let own = self.by_claim.get(claim).filter(|own| own.until > now);
         own.map(|own| own.claim_state)
     }
 
-    /// Handles the end of an instance that held a claim. Returns whether the port is now reserved for its service.
+    /// Handles the end of an instance that held a claim. Returns whether the port is now reserved
+    /// for its service.
     pub(super) fn reserve(
         &mut self,
         claim: &PortClaim,

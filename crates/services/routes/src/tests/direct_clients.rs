@@ -1,4 +1,5 @@
-//! Addresses for clients that connect to an instance without a proxy of this host, such as those of DNS.
+//! Addresses for clients that connect to an instance without a proxy of this host, such as those of
+//! DNS.
 
 use super::*;
 

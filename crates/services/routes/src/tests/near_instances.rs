@@ -6,7 +6,8 @@ use catalog::{ExpiryPolicy, Locality, LocalityPolicy};
 
 use super::*;
 
-/// A cluster as `a1` sees it. The letter of a host is its zone. Zones `a` and `b` are in the north, `c` and `d` in the south.
+/// A cluster as `a1` sees it. The letter of a host is its zone. Zones `a` and `b` are in the north,
+/// `c` and `d` in the south.
 struct Cluster {
     state: CatalogState,
     router: Router,
@@ -113,7 +114,8 @@ fn overflow_of_the_zone_goes_to_the_region_and_then_elsewhere() {
         weighing(19, web("b1")),
         weighing(66, web("c1")),
     ]);
-    // Of the 300 requests of zone a, its instance takes 150, and that of zone b the 90 that its own zone leaves.
+    // Of the 300 requests of zone a, its instance takes 150, and that of zone b the 90 that its own
+    // zone leaves.
     for (zone, expected) in [("a", 50), ("b", 30), ("c", 20)] {
         assert_about(cluster.percent_at(0, zone), expected);
     }

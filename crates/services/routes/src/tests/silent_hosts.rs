@@ -51,7 +51,8 @@ impl Outage {
         self.router.follow(self.state.snapshot())
     }
 
-    /// Hosts of the endpoints and of the silent instances, and whether the connections to `away` last.
+    /// Hosts of the endpoints and of the silent instances, and whether the connections to `away`
+    /// last.
     fn seen(&mut self) -> (Vec<&str>, Vec<&str>, bool) {
         let routes = self.routes();
         let route = &routes.by_port[&9000];

@@ -43,7 +43,8 @@ fn destinations(routes: &Routes) -> Vec<String> {
 fn tunnel_use_follows_access_keys_and_privacy() {
     use ExclusionReason::{NoKey, NoTunnel};
     use PortAccess::{Local, Public, Tunnel};
-    // One router and one state for each access, so that the changes between the rows are followed, too.
+    // One router and one state for each access, so that the changes between the rows are followed,
+    // too.
     let (mut router, mut current) = (Router::default(), None);
     for (access, own, other, expected) in [
         (Public, host(true, false), peer(2, false), Ok(CONTAINER)),

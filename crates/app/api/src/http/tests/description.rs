@@ -16,8 +16,8 @@ use crate::http::{
 static DESCRIPTION: LazyLock<Value> =
     LazyLock::new(|| serde_json::from_str(OPENAPI.text()).unwrap());
 
-/// Defines the path of every target, and the list of all paths. A new target does not compile without a path, and the
-/// test fails if the description lacks it.
+/// Defines the path of every target, and the list of all paths. A new target does not compile
+/// without a path, and the test fails if the description lacks it.
 macro_rules! paths {
     ($($target:pat => $path:literal,)*) => {
         const PATHS: &[&str] = &[$($path),*];
@@ -188,7 +188,8 @@ pub(super) fn violations(schema: &str) -> impl Fn(&Value) -> Vec<String> {
         "$ref": format!("#/components/schemas/{schema}"),
         "components": DESCRIPTION["components"],
     });
-    // A validator crate would add 40 packages to every `cargo test`, and change the features of `regex`.
+    // A validator crate would add 40 packages to every `cargo test`, and change the features of
+    // `regex`.
     move |document| {
         let directory = tempfile::tempdir().unwrap();
         for (name, content) in [("schema", &schema), ("document", document)] {

@@ -1,4 +1,5 @@
-//! `/api/v2/admissions`: invitations, expulsions and guests, and their events for the history. Every agent has them all.
+//! `/api/v2/admissions`: invitations, expulsions and guests, and their events for the history.
+//! Every agent has them all.
 
 use std::time::SystemTime;
 

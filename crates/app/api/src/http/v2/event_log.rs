@@ -40,7 +40,8 @@ const BATCH_CHANGES_MAX: usize = 16;
 const WAKEUP_DELAY_PER_CLIENT: Duration = Duration::from_micros(20);
 /// Shorter delays are accumulated, as timers are not more precise than this.
 const WAKEUP_DELAY_MIN: Duration = Duration::from_millis(1);
-/// Clients are woken in this many groups, one after the other, so that other tasks need not wait for all clients.
+/// Clients are woken in this many groups, one after the other, so that other tasks need not wait
+/// for all clients.
 const CLIENT_GROUPS: usize = 16;
 
 /// A category of events. Clients receive them in this order.
@@ -122,8 +123,8 @@ impl EventLog {
         let _ = self.clients_tx.subscribe().wait_for(has_client).await;
     }
 
-    /// Adds a client, which resumes after the change with the ID `resume`. `hello` encodes the data of its first event
-    /// from the ID of the latest change.
+    /// Adds a client, which resumes after the change with the ID `resume`. `hello` encodes the data
+    /// of its first event from the ID of the latest change.
     pub(super) fn connect(
         self: &Arc<Self>,
         topics: impl IntoIterator<Item = Topic>,
@@ -137,7 +138,8 @@ impl EventLog {
         let lasts = journals.each_ref().map(Journal::last);
         drop(journals);
         let from = resumed.unwrap_or(lasts[CHANGES]);
-        // With this ID, a client misses nothing if it loses the connection right after the first event.
+        // With this ID, a client misses nothing if it loses the connection right after the first
+        // event.
         let hello = self.encode_event(from, "hello", &hello(self.id(lasts[CHANGES])));
         let reset = (resume.is_some() && resumed.is_none()).then(|| self.encode_reset(from));
         let cursors = topics.into_iter().map(|topic| {
@@ -295,7 +297,8 @@ impl ChunkSource for Subscriber {
 mod tests {
     use super::*;
 
-    /// Returns the milliseconds it takes to wake this many clients, and the most that are woken at once.
+    /// Returns the milliseconds it takes to wake this many clients, and the most that are woken at
+    /// once.
     async fn woken(clients: usize) -> (u128, usize) {
         let log = Arc::new(EventLog::starting_now());
         let clients = Vec::from_iter((0..clients).map(|_| log.connect([], None, |last| last)));

@@ -30,7 +30,8 @@ impl RequestHandler {
                 _ => return Err(invalid("topics", name, "changes, hosts, agent, traffic")),
             });
         }
-        // The header takes precedence over the query, as browsers add it when they reconnect to the same URL.
+        // The header takes precedence over the query, as browsers add it when they reconnect to the
+        // same URL.
         let resume = head.headers.get("last-event-id");
         let resume = resume.and_then(|id| id.to_str().ok());
         let resume = resume.or_else(|| query.get("last_event_id"));

@@ -95,11 +95,13 @@ impl HostListCache {
         }
     }
 
-    /// Returns the current hosts. Iterates over all instances if anything was published since the last call.
+    /// Returns the current hosts. Iterates over all instances if anything was published since the
+    /// last call.
     pub(super) fn current(&self) -> Arc<HostListSnapshot> {
         let snapshot = self.views_rx.borrow().catalog.clone();
         let members = self.members_rx.borrow().clone();
-        // Held during the iteration: concurrent callers wait for its result instead of repeating it.
+        // Held during the iteration: concurrent callers wait for its result instead of repeating
+        // it.
         let mut latest = sys::lock(&self.latest);
         if let Some(document) = &*latest
             && Arc::ptr_eq(&document.members, &members)

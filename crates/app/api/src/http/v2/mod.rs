@@ -110,8 +110,8 @@ pub(super) enum V2Endpoint {
     Events,
 }
 
-/// Parses the path segments after `/api/v2/` of a read request; `None` for an unknown path. The segments are
-/// percent-encoded as received; `decoded` decodes one.
+/// Parses the path segments after `/api/v2/` of a read request; `None` for an unknown path. The
+/// segments are percent-encoded as received; `decoded` decodes one.
 pub(super) fn resolve(
     segments: &[&str],
     decoded: impl Fn(&str) -> Option<String>,
@@ -277,7 +277,8 @@ impl RequestHandler {
     }
 
     fn routes(&self, head: &Parts) -> Response {
-        // Read before the routes: a version that is slightly too old is harmless, one that is too new is not.
+        // Read before the routes: a version that is slightly too old is harmless, one that is too
+        // new is not.
         let version = self.document_cache.latest().snapshot.changes;
         let routes = self.api.views_rx.borrow().routes.clone();
         let document = ServedRoutes {

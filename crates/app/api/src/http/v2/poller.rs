@@ -1,5 +1,6 @@
-//! Producers of the events that describe a current state: hosts, the agent's status, and the traffic of its data plane.
-//! The latter two are polled, and only while a client subscribes to them.
+//! Producers of the events that describe a current state: hosts, the agent's status, and the
+//! traffic of its data plane. The latter two are polled, and only while a client subscribes to
+//! them.
 
 use std::time::{Duration, SystemTime};
 
@@ -16,7 +17,8 @@ use crate::{
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// Shortest interval between two `hosts` events.
 const HOSTS_INTERVAL_MIN: Duration = Duration::from_millis(250);
-/// Delay that combines related updates: when a host leaves, gossip and the records report it one after the other.
+/// Delay that combines related updates: when a host leaves, gossip and the records report it one
+/// after the other.
 const HOSTS_DEBOUNCE: Duration = Duration::from_millis(20);
 /// Poll interval for the agent's status.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

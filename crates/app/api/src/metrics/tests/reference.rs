@@ -1,5 +1,5 @@
-//! Tests that `docs/reference/api.md` lists exactly the metrics that an agent exports, and that those of every released version
-//! are among them.
+//! Tests that `docs/reference/api.md` lists exactly the metrics that an agent exports, and that
+//! those of every released version are among them.
 
 use std::{collections::BTreeSet, fmt::Write as _, fs};
 
@@ -185,7 +185,8 @@ fn name_and_labels(family: &str) -> (&str, BTreeSet<&str>) {
 #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 #[tokio::test]
 async fn released_metrics_are_exported_with_their_types_and_labels() {
-    // Direct connections are not counted by packet, so these families have no samples, and thus no labels.
+    // Direct connections are not counted by packet, so these families have no samples, and thus no
+    // labels.
     let retired = ["sidecar_kernel_bytes_total", "sidecar_kernel_packets_total"];
     let table = table(&full_scrape().await);
     for line in release_fixtures::lines("metrics") {

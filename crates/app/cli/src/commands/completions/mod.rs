@@ -1,8 +1,9 @@
-//! Shell completion. `sidecar completions` prints a short script, which passes the words of the line to the hidden
-//! command `sidecar complete`. That finds the candidates in the definition of the command line, and asks the agent for
-//! names.
+//! Shell completion. `sidecar completions` prints a short script, which passes the words of the
+//! line to the hidden command `sidecar complete`. That finds the candidates in the definition of
+//! the command line, and asks the agent for names.
 //!
-//! The value name of an argument selects its names: `SERVICE` or `NAME` those of services, `HOST` those of hosts.
+//! The value name of an argument selects its names: `SERVICE` or `NAME` those of services, `HOST`
+//! those of hosts.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -50,8 +51,8 @@ pub(super) fn print_script(options: &Options, output: &mut Output) -> Result<Exi
     Ok(Exit::Ok)
 }
 
-/// Prints one candidate per line, with its description after a tab. [`Exit::No`] tells the script to complete a file
-/// name. `program` is the definition of the whole command line.
+/// Prints one candidate per line, with its description after a tab. [`Exit::No`] tells the script
+/// to complete a file name. `program` is the definition of the whole command line.
 pub(super) async fn complete(
     line: &Line,
     mut program: Command,
@@ -156,7 +157,8 @@ impl<'a> CompletionContext<'a> {
         if !fixed.is_empty() {
             return Vec::from_iter(fixed.iter().map(|value| value.get_name().to_owned()));
         }
-        // A message would appear in the middle of the user's line, so each failure means "no names".
+        // A message would appear in the middle of the user's line, so each failure means "no
+        // names".
         let names = tokio::time::timeout(NAMES_TIMEOUT, self.names(argument)).await;
         let names = names.ok().flatten().unwrap_or_default();
         // Names come from the network, and the shell inserts them into a command without quotes.

@@ -1,7 +1,8 @@
-//! `sidecar compose`: writes an override file with which Compose runs some services of a project on this host, and
-//! stand-ins for the others.
+//! `sidecar compose`: writes an override file with which Compose runs some services of a project on
+//! this host, and stand-ins for the others.
 //!
-//! `options` has the flags and `report` the output, which `sidecar deploy` shares. `compose::preparation` does the work.
+//! `options` has the flags and `report` the output, which `sidecar deploy` shares.
+//! `compose::preparation` does the work.
 
 mod options;
 pub(super) mod report;

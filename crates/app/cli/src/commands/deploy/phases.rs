@@ -192,7 +192,8 @@ async fn roll_out(
     };
     if let Ok(containers) = engine::containers(docker, &release.project.name).await {
         CONSOLE.warn(report::direct_callers_warning(release, &containers));
-        // A stage does not know what earlier ones have replaced, so `sidecar up` prints its own table.
+        // A stage does not know what earlier ones have replaced, so `sidecar up` prints its own
+        // table.
         if is_whole {
             let instances = rollout
                 .agent

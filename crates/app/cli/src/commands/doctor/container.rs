@@ -1,5 +1,5 @@
-//! Check for an agent in a container without `--network host`. Programs of the host cannot reach services through it,
-//! and it advertises the address of the container to other hosts.
+//! Check for an agent in a container without `--network host`. Programs of the host cannot reach
+//! services through it, and it advertises the address of the container to other hosts.
 
 use config::Config;
 use problem::Problem;
@@ -29,8 +29,8 @@ fn is_in_container_netns() -> bool {
     is_named_by_engine(&sys::hostname(), &mounts)
 }
 
-/// Returns whether the hostname is the start of the container's ID. Docker and Podman choose such hostnames, except
-/// with `--network host`, which keeps the name of the host.
+/// Returns whether the hostname is the start of the container's ID. Docker and Podman choose such
+/// hostnames, except with `--network host`, which keeps the name of the host.
 fn is_named_by_engine(hostname: &str, mounts: &str) -> bool {
     hostname.len() == 12
         && sys::process::container::id_from_mountinfo(mounts)

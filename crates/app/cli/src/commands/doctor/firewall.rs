@@ -171,7 +171,8 @@ impl InputChain {
     }
 }
 
-/// Returns the chains that filter IPv4 packets to this host; none without the privileges to list them.
+/// Returns the chains that filter IPv4 packets to this host; none without the privileges to list
+/// them.
 fn input_chains() -> Vec<InputChain> {
     let mut inputs = Vec::new();
     let listed = chains::list(&mut |chain| inputs.extend(input_chain(&chain)));
@@ -226,8 +227,8 @@ fn bridge_patterns(bridges: &[&str]) -> Vec<String> {
     patterns.into_iter().collect()
 }
 
-/// Returns the commands that accept packets from the interfaces of these [`bridge_patterns`] to the address. A packet has to pass
-/// all chains.
+/// Returns the commands that accept packets from the interfaces of these [`bridge_patterns`] to the
+/// address. A packet has to pass all chains.
 fn allow_commands(
     chains: &[InputChain],
     is_ufw: bool,

@@ -117,7 +117,8 @@ fn has_unroutable_packets(client: &ClientContainer, ip: IpAddr) -> bool {
     counters.and_then(|counters| missing_routes(&counters)) > Some(0)
 }
 
-/// Reads the counter `OutNoRoutes`. IPv6 has a line for each counter, IPv4 a line of names and a line of values.
+/// Reads the counter `OutNoRoutes`. IPv6 has a line for each counter, IPv4 a line of names and a
+/// line of values.
 fn missing_routes(counters: &str) -> Option<u64> {
     let mut lines = counters.lines();
     if let Some(value) = lines

@@ -1,5 +1,5 @@
-//! Checks of the resources that an agent needs on this host, for the case that none runs: ports, addresses, privileges
-//! and programs.
+//! Checks of the resources that an agent needs on this host, for the case that none runs: ports,
+//! addresses, privileges and programs.
 
 use std::{io, net::SocketAddr, time::Duration};
 

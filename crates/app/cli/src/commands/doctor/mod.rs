@@ -1,8 +1,10 @@
-//! `sidecar doctor`: reports problems of this host, with cause and remedy, with or without a running agent.
+//! `sidecar doctor`: reports problems of this host, with cause and remedy, with or without a
+//! running agent.
 //!
-//! A running agent knows its problems, with its own user, files and network: the command shows them, and tests only what
-//! the agent cannot see, such as a firewall between its host and the containers. Without an agent, the command tests what
-//! one would need, with the settings of this shell or of the service, and without changing anything.
+//! A running agent knows its problems, with its own user, files and network: the command shows
+//! them, and tests only what the agent cannot see, such as a firewall between its host and the
+//! containers. Without an agent, the command tests what one would need, with the settings of this
+//! shell or of the service, and without changing anything.
 
 mod agent;
 mod container;
@@ -58,7 +60,8 @@ pub(super) async fn run(
     output: &mut Output,
 ) -> Result<Exit, Error> {
     let config = flags.resolve();
-    // An invalid API address may be the very problem to diagnose; the other checks are still useful then.
+    // An invalid API address may be the very problem to diagnose; the other checks are still useful
+    // then.
     let place = match (
         options
             .connection
@@ -179,7 +182,8 @@ async fn diagnose(
     Ok(docker_first(findings))
 }
 
-/// Moves a Docker outage to the top, because it causes other failures, such as an agent that is not ready.
+/// Moves a Docker outage to the top, because it causes other failures, such as an agent that is not
+/// ready.
 fn docker_first(mut findings: Vec<Finding>) -> Vec<Finding> {
     let docker = SourceName::Docker.component();
     findings.sort_by_key(|finding| finding.step != docker || finding.state != Mark::Failed);
@@ -193,7 +197,8 @@ fn warnings(config: &Config) -> Vec<Finding> {
         .collect()
 }
 
-/// Returns the configuration of the running agent, or without one that of this process, with findings about it.
+/// Returns the configuration of the running agent, or without one that of this process, with
+/// findings about it.
 fn configuration(
     is_running: bool,
     settings: Option<&AgentSettings>,

@@ -1,4 +1,5 @@
-//! Checks of the seeds, for the case that no agent runs: name resolution, connections to the gossip port, and clocks.
+//! Checks of the seeds, for the case that no agent runs: name resolution, connections to the gossip
+//! port, and clocks.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Checks of the discovery sources, for the case that no agent runs: the Docker engine, the Kubernetes API and the static
-//! file, read by the agent's code.
+//! Checks of the discovery sources, for the case that no agent runs: the Docker engine, the
+//! Kubernetes API and the static file, read by the agent's code.
 
 use std::{io, time::Duration};
 

@@ -1,4 +1,5 @@
-//! `sidecar explain`: prints the agent's explanation of why a service is routed on its host or not, and its callers.
+//! `sidecar explain`: prints the agent's explanation of why a service is routed on its host or not,
+//! and its callers.
 
 mod callers;
 

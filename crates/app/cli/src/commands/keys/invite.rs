@@ -37,7 +37,8 @@ use crate::{
 /// Default validity of a join line: for a host, and for a guest.
 const TTL: Duration = Duration::from_secs(600);
 const GUEST_TTL: Duration = Duration::from_secs(8 * 3600);
-/// Maximum length of a guest's name, and maximum number of names in its invitation. All members store them.
+/// Maximum length of a guest's name, and maximum number of names in its invitation. All members
+/// store them.
 const NAME_BYTES_MAX: usize = 48;
 const ONLY_MAX: usize = 64;
 /// Maximum validity of a join line.

@@ -116,7 +116,8 @@ fn read_input() -> Result<Zeroizing<String>, Error> {
     Ok(text)
 }
 
-/// Reads lines while they hold an incomplete token. The rest of a wrapped one would otherwise go to the shell.
+/// Reads lines while they hold an incomplete token. The rest of a wrapped one would otherwise go to
+/// the shell.
 fn read_pasted(input: &mut dyn BufRead, text: &mut String) -> io::Result<()> {
     loop {
         let start = text.len();

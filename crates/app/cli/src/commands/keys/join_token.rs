@@ -267,7 +267,8 @@ impl KeyAgent {
             let Some(keys) = keys else { continue };
             reason = match self.test_key(&keys).await {
                 KeyTest::Accepted => return Ok(self.with_key(&keys)),
-                // SIDECAR_GOSSIP_ALLOW may exclude this host itself, but the key is from the agent's own file.
+                // SIDECAR_GOSSIP_ALLOW may exclude this host itself, but the key is from the
+                // agent's own file.
                 KeyTest::Unanswered if is_shared == Some(true) => return Ok(self.with_key(&keys)),
                 KeyTest::Unanswered => {
                     "cannot test the key: the gossip port does not answer this host (SIDECAR_GOSSIP_ALLOW)"
@@ -411,7 +412,8 @@ fn stored_keys(directory: Option<&Path>) -> Result<Option<StoredKeys>, Error> {
     state_files::read(directory).map_err(|error| keys_file_error(directory, &error))
 }
 
-/// Returns the keys in the state directory, or stores new ones. `is_open` is for a running cluster in plain text.
+/// Returns the keys in the state directory, or stores new ones. `is_open` is for a running cluster
+/// in plain text.
 fn stored_or_new(directory: &Path, is_open: bool) -> Result<KeyDocument, Error> {
     let keys = stored_keys(Some(directory))?.map(|stored| stored.document);
     // Ignore private keys if the cluster gossips in plain text. They are leftovers: an agent that

@@ -1,4 +1,5 @@
-//! The running agent of this host, for the commands that need its state directory: `join`, `join-token`, `invite` and `expel`.
+//! The running agent of this host, for the commands that need its state directory: `join`,
+//! `join-token`, `invite` and `expel`.
 
 use std::{io, path::Path, time::Duration};
 

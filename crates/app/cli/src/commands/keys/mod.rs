@@ -1,4 +1,5 @@
-//! The commands that admit and remove hosts and guests. They need the state directory of this host's agent.
+//! The commands that admit and remove hosts and guests. They need the state directory of this
+//! host's agent.
 
 mod agent_process;
 pub(super) mod expel;

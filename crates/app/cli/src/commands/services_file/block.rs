@@ -66,8 +66,8 @@ impl<'a> SurroundingContent<'a> {
         names
     }
 
-    /// Returns the file with this block. All other content stays as it is, byte for byte, except that an unterminated
-    /// last line gets a line end.
+    /// Returns the file with this block. All other content stays as it is, byte for byte, except
+    /// that an unterminated last line gets a line end.
     pub(super) fn with_block(&self, block: &str) -> Vec<u8> {
         let is_open = self.before.last().is_some_and(|byte| *byte != b'\n');
         let line_end: &[u8] = if is_open { b"\n" } else { b"" };
@@ -75,7 +75,8 @@ impl<'a> SurroundingContent<'a> {
     }
 }
 
-/// Formats the block. Each name has its own line, since some programs read only 127 characters of a line.
+/// Formats the block. Each name has its own line, since some programs read only 127 characters of a
+/// line.
 pub(super) fn block(ports: &Ports) -> String {
     let line = |((name, protocol), port): (&(String, &str), &u16)| {
         format!("{name:<23} {port}/{protocol}\n")

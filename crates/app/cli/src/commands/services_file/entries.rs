@@ -73,8 +73,8 @@ fn add(entries: &mut Entries, protocol: Protocol, instances: &Instances, routing
     for (label, service) in &named.by_label {
         let owned = &ports_of[service];
         ports.insert((label.clone(), protocol), owned[0]);
-        // A service with several ports also gets the name `SERVICE-PORT` for each of them, unless a service has that
-        // name.
+        // A service with several ports also gets the name `SERVICE-PORT` for each of them, unless a
+        // service has that name.
         for port in owned.iter().filter(|_| owned.len() > 1) {
             ports
                 .entry((format!("{label}-{port}"), protocol))

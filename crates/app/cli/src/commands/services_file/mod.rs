@@ -1,4 +1,5 @@
-//! `sidecar services-file`: names for the well-known ports of services, as lines of `/etc/services`.
+//! `sidecar services-file`: names for the well-known ports of services, as lines of
+//! `/etc/services`.
 //!
 //! - `entries`: names and their ports
 //! - `block`: separates the lines of sidecar from all others

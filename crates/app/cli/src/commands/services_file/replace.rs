@@ -1,6 +1,7 @@
-//! Atomic replacement of a file's content. Readers see either the old content or the new one, since a new file is
-//! renamed over the old one. If this is impossible because the file itself is mounted, the content is overwritten in
-//! place, so that the file holds nothing but whole lines at any time.
+//! Atomic replacement of a file's content. Readers see either the old content or the new one, since
+//! a new file is renamed over the old one. If this is impossible because the file itself is
+//! mounted, the content is overwritten in place, so that the file holds nothing but whole lines at
+//! any time.
 //!
 //! The file keeps its owner and mode.
 
@@ -21,7 +22,8 @@ pub(super) enum ReplaceOutcome {
     ConcurrentWrite,
 }
 
-/// Replaces `old` with `new`. With `in_place` the file keeps its inode, for containers that have it mounted.
+/// Replaces `old` with `new`. With `in_place` the file keeps its inode, for containers that have it
+/// mounted.
 pub(super) fn replace(
     path: &Path,
     old: &[u8],
@@ -45,8 +47,8 @@ pub(super) fn replace(
     Ok(ReplaceOutcome::Done)
 }
 
-/// Returns whether the error allows a write in place: a mounted file is busy, and a directory may be read-only
-/// although the file in it is writable.
+/// Returns whether the error allows a write in place: a mounted file is busy, and a directory may
+/// be read-only although the file in it is writable.
 fn cannot_be_renamed(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -72,7 +74,8 @@ fn by_rename(path: &Path, old: &[u8], new: &[u8]) -> io::Result<ReplaceOutcome> 
     Ok(ReplaceOutcome::Done)
 }
 
-/// Writes the changed part in one call, padded with empty lines up to the old length, and then truncates the file.
+/// Writes the changed part in one call, padded with empty lines up to the old length, and then
+/// truncates the file.
 fn overwrite(file: &File, old: &[u8], new: &[u8]) -> io::Result<()> {
     let same = old.iter().zip(new).take_while(|(a, b)| a == b).count();
     let mut rest = new[same..].to_vec();

@@ -72,7 +72,8 @@ fn grouped(hosts: &[TrafficHost], note: impl Fn(&TrafficHost) -> Option<String>)
     Vec::from_iter(lines.map(|(note, names)| format!("{}: {note}", abbreviated_list(names))))
 }
 
-/// Names the hosts that cover only a part of the window, each with its own time, the shortest first.
+/// Names the hosts that cover only a part of the window, each with its own time, the shortest
+/// first.
 fn partial_window_note(summary: &TrafficSummary) -> Option<String> {
     // An agent stores its statistics in time buckets, so it always covers slightly less than the
     // window.

@@ -161,7 +161,8 @@ pub(super) fn down(services: &[ServiceSummary], calls: &[ServiceTraffic]) -> Vec
     names.into_iter().cloned().collect()
 }
 
-/// Describes the failing calls of a service, with the hosts of the failing instances if others work.
+/// Describes the failing calls of a service, with the hosts of the failing instances if others
+/// work.
 pub(super) fn failed_calls(service: &ServiceTraffic) -> String {
     let mut text = format!("{} of calls fail", percent(service.error_share));
     let mut hosts = Vec::new();

@@ -1,4 +1,5 @@
-//! `sidecar up`, `down`, `ps`, `logs` and `exec`: the flags and the output of the commands for all hosts of a `sidecar.yaml`.
+//! `sidecar up`, `down`, `ps`, `logs` and `exec`: the flags and the output of the commands for all
+//! hosts of a `sidecar.yaml`.
 //!
 //! `multi_host::run` does the work.
 

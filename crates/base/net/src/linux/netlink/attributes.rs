@@ -1,4 +1,5 @@
-//! Netlink attributes: length, type and value, padded to four bytes. Values may be nested attributes.
+//! Netlink attributes: length, type and value, padded to four bytes. Values may be nested
+//! attributes.
 
 /// Length of an attribute header.
 const HEADER_BYTES: usize = 4;

@@ -1,4 +1,5 @@
-//! Base chains of all tables, also those of other programs. A base chain gets packets from a hook of netfilter.
+//! Base chains of all tables, also those of other programs. A base chain gets packets from a hook
+//! of netfilter.
 
 use super::batch::{NFGENMSG_BYTES, SUBSYSTEM, kind};
 use crate::linux::netlink::{

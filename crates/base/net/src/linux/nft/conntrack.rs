@@ -38,7 +38,8 @@ pub struct ConntrackEntry {
     pub translated: (SocketAddr, SocketAddr),
     /// Whether this is a closed TCP connection.
     pub is_closed: bool,
-    /// The kernel's message. It has the entry's ID, so it never matches a later connection with the same ports.
+    /// The kernel's message. It has the entry's ID, so it never matches a later connection with the
+    /// same ports.
     message: Vec<u8>,
 }
 

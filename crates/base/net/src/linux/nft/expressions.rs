@@ -1,5 +1,5 @@
-//! Expressions of nf_tables rules. Each evaluates the packet or registers, and continues or ends the
-//! rule.
+//! Expressions of nf_tables rules. Each evaluates the packet or registers, and continues or ends
+//! the rule.
 
 use crate::linux::netlink::attributes::AttributeWriter;
 
@@ -138,7 +138,8 @@ impl Expressions<'_, '_> {
         })
     }
 
-    /// Translates the destination to the address in the registers, and to the port in `port_register` if there is one.
+    /// Translates the destination to the address in the registers, and to the port in
+    /// `port_register` if there is one.
     pub fn dnat(&mut self, family: u8, port_register: Option<u32>) -> &mut Self {
         self.add("nat", |attributes| {
             attributes.number(1, 1);

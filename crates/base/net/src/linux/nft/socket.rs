@@ -1,5 +1,5 @@
-//! Netlink socket for nf_tables. The kernel processes a message before the call that sends it returns.
-//! All responses are then available, so nothing here waits.
+//! Netlink socket for nf_tables. The kernel processes a message before the call that sends it
+//! returns. All responses are then available, so nothing here waits.
 
 use std::io;
 
@@ -14,8 +14,8 @@ use crate::linux::netlink::{
 /// privileges in the initial user namespace; without them batches are limited to
 /// [`BATCH_BYTES_MIN`].
 const SEND_BUFFER_BYTES: usize = 64 * 1024 * 1024;
-/// Batch size that always fits: the default buffer has 212,992 bytes, some of them for the kernel's own
-/// data.
+/// Batch size that always fits: the default buffer has 212,992 bytes, some of them for the kernel's
+/// own data.
 const BATCH_BYTES_MIN: usize = 64 * 1024;
 /// Size of the receive buffer. The parts of a dump are shorter.
 const RECEIVE_BYTES: usize = 256 * 1024;
@@ -67,8 +67,8 @@ impl std::fmt::Debug for Nft {
 impl Nft {
     pub fn open() -> Result<Self, NftError> {
         let socket = netlink::connect(NETLINK_NETFILTER).map_err(NftError::Socket)?;
-        // Errors come without the failed message, and with an extended error message if the kernel has
-        // one.
+        // Errors come without the failed message, and with an extended error message if the kernel
+        // has one.
         socket.set_cap_ack(true).map_err(NftError::Socket)?;
         socket.set_ext_ack(true).map_err(NftError::Socket)?;
         let forced =
@@ -134,8 +134,8 @@ impl Nft {
         generation.ok_or_else(|| NftError::InvalidResponse(io::ErrorKind::InvalidData.into()))
     }
 
-    /// Requests all objects of a type, and retries until no change interrupts the dump. Each attempt
-    /// begins with an empty result.
+    /// Requests all objects of a type, and retries until no change interrupts the dump. Each
+    /// attempt begins with an empty result.
     pub fn dump<T: Default>(
         &mut self,
         kind: u8,

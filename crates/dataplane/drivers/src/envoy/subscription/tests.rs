@@ -133,7 +133,8 @@ impl Client {
         self.unanswered.iter().map(summary).collect()
     }
 
-    /// Answers the oldest response. Like Envoy, it applies valid resources even if others are invalid.
+    /// Answers the oldest response. Like Envoy, it applies valid resources even if others are
+    /// invalid.
     fn answer(&mut self) -> Option<()> {
         let response = self.unanswered.pop_front()?;
         let (kind, is_sotw) = (response.kind, self.subscription.protocol == Protocol::Sotw);
@@ -470,8 +471,9 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    /// After any changes in any order, the client finally has all resources except those it rejects. At
-    /// most one response per type was outstanding, and no listener arrived before its cluster.
+    /// After any changes in any order, the client finally has all resources except those it
+    /// rejects. At most one response per type was outstanding, and no listener arrived before its
+    /// cluster.
     #[test]
     fn every_client_converges_to_the_current_resources(
         steps in steps(),
@@ -482,8 +484,8 @@ proptest! {
         const NAMES: [&str; 6] = ["a:1", "b:1", "c:2", "d:3", "e:4", "bb:4"];
         let protocol = if is_delta { Protocol::Delta } else { Protocol::Sotw };
         let mut client = Client::with(protocol, &[]).start();
-        // In state of the world, a client that does not name the rejected resource loses resources that
-        // are sent separately.
+        // In state of the world, a client that does not name the rejected resource loses resources
+        // that are sent separately.
         client.is_clear = is_clear || !is_delta;
         client.refuse(ResourceType::Listener);
         for step in steps {
@@ -499,8 +501,8 @@ proptest! {
                 Step::Receive => drop(client.receive()),
                 Step::Answer => drop(client.answer()),
                 Step::Wait(millis) => {
-                    // All responses are answered, and the time step is below `DEPENDENCY_WAIT_MAX`, so that the
-                    // order always holds.
+                    // All responses are answered, and the time step is below `DEPENDENCY_WAIT_MAX`,
+                    // so that the order always holds.
                     client.settle();
                     client.now += Duration::from_millis(millis);
                 }

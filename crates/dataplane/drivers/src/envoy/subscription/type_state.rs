@@ -10,8 +10,8 @@ use super::{DEPENDENCY_WAIT_MAX, Protocol, Rejection, Request, truncate_message}
 use crate::envoy::resources::{Resource, ResourceType, Resources};
 use sys::backoff::Backoff;
 
-/// Backoff before a rejected resource is sent again, because the reason may be gone, such as a port in
-/// use. It doubles from the first value up to the maximum.
+/// Backoff before a rejected resource is sent again, because the reason may be gone, such as a port
+/// in use. It doubles from the first value up to the maximum.
 pub(super) const RETRY_FIRST: Duration = Duration::from_secs(30);
 const RETRY_MAX: Duration = Duration::from_secs(600);
 /// Maximum number of resources named in an error message that are retried one by one.
@@ -59,7 +59,8 @@ pub(super) struct TypeState {
     pub(super) first_version: String,
     wildcard: bool,
     had_names: bool,
-    /// Names that the client subscribes to explicitly, so that it must learn if there is no such resource.
+    /// Names that the client subscribes to explicitly, so that it must learn if there is no such
+    /// resource.
     pub(super) names: BTreeSet<Arc<str>>,
     pub(super) client: BTreeMap<Arc<str>, ClientState>,
     /// Names in a rejected response. The client may have applied some of them nevertheless.

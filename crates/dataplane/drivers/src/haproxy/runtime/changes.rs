@@ -10,13 +10,14 @@ use crate::haproxy::{error::HaproxyError, reconciliation::ReconcileScope, socket
 
 /// Maximum number of plans per check: the first may free pools for the second.
 const PLANS_PER_CHECK_MAX: usize = 4;
-/// Maximum number of changed pools that are read back one by one. With more, the whole state is read.
+/// Maximum number of changed pools that are read back one by one. With more, the whole state is
+/// read.
 const POOLS_READ_SINGLY_MAX: usize = 8;
 /// Maximum number of attempts to delete a server per check.
 const DELETIONS_PER_CHECK_MAX: usize = 500;
 
-/// Sends commands until HAProxy reaches the desired state, beginning with those of `plan`. Returns the ServicePorts
-/// without a pool.
+/// Sends commands until HAProxy reaches the desired state, beginning with those of `plan`. Returns
+/// the ServicePorts without a pool.
 pub(super) async fn apply_plan(
     session: &mut AdminSession,
     mut plan: plan::Plan,

@@ -1,9 +1,9 @@
 //! Reconciles HAProxy with the desired state.
 //!
-//! HAProxy's own state is the source of truth: the driver reads it back after every change and checks
-//! it once a second. It repairs differences caused by manual changes or restarts. More ports or pools
-//! cannot be added at runtime and need a reload. The new worker takes over the listening sockets, so
-//! that no connection is refused.
+//! HAProxy's own state is the source of truth: the driver reads it back after every change and
+//! checks it once a second. It repairs differences caused by manual changes or restarts. More ports
+//! or pools cannot be added at runtime and need a reload. The new worker takes over the listening
+//! sockets, so that no connection is refused.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -224,7 +224,8 @@ impl RuntimeMode {
         }
     }
 
-    /// Finds the layout of a HAProxy that was started by another agent or restarted by another program.
+    /// Finds the layout of a HAProxy that was started by another agent or restarted by another
+    /// program.
     async fn find_running_layout(
         &self,
         process: &HaproxyProcess,
@@ -239,8 +240,8 @@ impl RuntimeMode {
         Ok(start_files::find_layout(&config.dir, description))
     }
 
-    /// Ensures that HAProxy listens on every wanted port, has a pool for it, and logs only to a receiver. Reloads it if
-    /// that helps.
+    /// Ensures that HAProxy listens on every wanted port, has a pool for it, and logs only to a
+    /// receiver. Reloads it if that helps.
     async fn reload_if_needed(
         &mut self,
         haproxy: &mut HaproxyContext,
@@ -342,7 +343,8 @@ impl RuntimeMode {
             None => self.starts.next_deadline(),
         };
         let last = start_files::read_layout(&process.config.dir);
-        // A HAProxy that still runs will be replaced, so its ports do not count as taken by another program.
+        // A HAProxy that still runs will be replaced, so its ports do not count as taken by another
+        // program.
         let old = last.as_ref().filter(|_| is_running);
         let mut layout = self.compute_layout(haproxy, old).await?;
         if let Err(error) = self.write_start_files(process, &layout, &ObservedState::default()) {

@@ -1,11 +1,12 @@
 //! Static settings of HAProxy, which only a start or reload can change: its ports and pools.
 //!
-//! Ports that another program uses are left out, because HAProxy does not start if it cannot bind one
-//! of its ports. A layout determines the configuration rendered from it. Both are identified by one
-//! description, which HAProxy reports on its socket.
+//! Ports that another program uses are left out, because HAProxy does not start if it cannot bind
+//! one of its ports. A layout determines the configuration rendered from it. Both are identified by
+//! one description, which HAProxy reports on its socket.
 //!
-//! HAProxy releases a port when a new container publishes it, and binds occupied ports once they become free. Each port takes
-//! a file descriptor, and ports may use half of HAProxy's open-file limit.
+//! HAProxy releases a port when a new container publishes it, and binds occupied ports once they
+//! become free. Each port takes a file descriptor, and ports may use half of HAProxy's open-file
+//! limit.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +27,8 @@ use crate::haproxy::{
 
 /// Port of the statistics page, as in Go Sidecar.
 pub(super) const STATISTICS_PORT: u16 = 3212;
-/// Version of the configuration format. A new version makes the agent replace a running configuration.
+/// Version of the configuration format. A new version makes the agent replace a running
+/// configuration.
 const FORMAT_VERSION: u32 = 3;
 /// The `maxconn` to use if the descriptor limit certainly allows it.
 const CONNECTIONS_MAX: u64 = 16_384;
@@ -79,10 +81,10 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    /// Computes the layout for these settings. It opens every available port of `needed`, then as many
-    /// of the configured ports as the descriptors allow. `old` is the layout of the HAProxy to be
-    /// replaced; its ports do not count as taken by another program. Every other port is probed, which
-    /// takes some microseconds each.
+    /// Computes the layout for these settings. It opens every available port of `needed`, then as
+    /// many of the configured ports as the descriptors allow. `old` is the layout of the HAProxy to
+    /// be replaced; its ports do not count as taken by another program. Every other port is probed,
+    /// which takes some microseconds each.
     ///
     /// # Errors
     /// When the address itself is not available.
@@ -275,7 +277,8 @@ pub(super) mod tests {
         assert!(
             layout.listens_on(24_002) && !layout.listens_on(24_003) && !layout.listens_on(24_007)
         );
-        // Closing would not be enough: the child of a parallel test has a copy of the socket until it executes its program.
+        // Closing would not be enough: the child of a parallel test has a copy of the socket until
+        // it executes its program.
         socket2::SockRef::from(&foreign)
             .shutdown(std::net::Shutdown::Read)
             .unwrap();

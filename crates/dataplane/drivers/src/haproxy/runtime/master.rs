@@ -37,8 +37,8 @@ impl HaproxyProcess {
         self.wait_for_worker(layout, None, None).await
     }
 
-    /// Replaces a worker by one with the current files, which have this layout. The ports stay open. The old worker
-    /// finishes its connections, or continues to serve if the new one fails.
+    /// Replaces a worker by one with the current files, which have this layout. The ports stay
+    /// open. The old worker finishes its connections, or continues to serve if the new one fails.
     pub(super) async fn replace_worker(
         &self,
         old: u32,
@@ -94,7 +94,8 @@ impl HaproxyProcess {
         processes.is_ok_and(|list| list.contains("[failed: ") && !list.contains("[failed: 0]"))
     }
 
-    /// Waits until a worker with this layout answers, or HAProxy has failed. A reload has a `master` and an `old` worker.
+    /// Waits until a worker with this layout answers, or HAProxy has failed. A reload has a
+    /// `master` and an `old` worker.
     async fn wait_for_worker(
         &self,
         layout: &Layout,

@@ -1,8 +1,8 @@
 //! Computes HAProxy commands from the current and the desired state. Pure.
 //!
-//! A map entry leads from a ServicePort to a pool (a backend that exists from the start). The pool's
-//! first letter gives its traffic mode. Commands contain only names made here: text from the network is
-//! reduced to `a-z0-9-`, and addresses are typed values.
+//! A map entry leads from a ServicePort to a pool (a backend that exists from the start). The
+//! pool's first letter gives its traffic mode. Commands contain only names made here: text from the
+//! network is reduced to `a-z0-9-`, and addresses are typed values.
 //!
 //! An endpoint is identified by its name *and* its address. No command concerns a server while its
 //! endpoint is still wanted, so its connections and its place in the rotation are preserved.
@@ -139,8 +139,9 @@ pub(super) fn to_desired_backends(routes: &Routes) -> DesiredBackends {
         .collect()
 }
 
-/// Merges instances that share an address into one server, with the name of the first and their largest
-/// weight, as in the other data planes. Separate servers would count the address several times.
+/// Merges instances that share an address into one server, with the name of the first and their
+/// largest weight, as in the other data planes. Separate servers would count the address several
+/// times.
 fn desired_servers(route: &Route) -> BTreeSet<DesiredServer> {
     let mut by_address = BTreeMap::<SocketAddr, DesiredServer>::new();
     for endpoint in &route.endpoints {
@@ -160,7 +161,8 @@ fn desired_server(endpoint: &Endpoint) -> DesiredServer {
     }
 }
 
-/// Replaces every character outside `a-z0-9-` with `-`, as Go Sidecar does, and truncates the result.
+/// Replaces every character outside `a-z0-9-` with `-`, as Go Sidecar does, and truncates the
+/// result.
 fn server_name(text: &str) -> String {
     let mut name = sanitize_name(text);
     name.truncate(NAME_BYTES_MAX);
@@ -342,8 +344,8 @@ pub(super) fn plan(observed: &ObservedState, wanted: &DesiredBackends) -> Plan {
     plan
 }
 
-/// Assigns each wanted ServicePort a separate pool: its current one, or else a free one. A pool is not
-/// free while the map leads another port to it.
+/// Assigns each wanted ServicePort a separate pool: its current one, or else a free one. A pool is
+/// not free while the map leads another port to it.
 fn assign_pools(
     observed: &ObservedState,
     wanted: &DesiredBackends,
@@ -386,8 +388,8 @@ fn assign_pools(
 /// A free pool with its servers.
 type FreePool<'a> = (&'a Pool, &'a BTreeMap<String, ObservedServer>);
 
-/// Takes the best free pool: preferably one that already has the wanted servers but has lost its map
-/// entry, then an empty one, then one with servers that only finish their connections.
+/// Takes the best free pool: preferably one that already has the wanted servers but has lost its
+/// map entry, then an empty one, then one with servers that only finish their connections.
 fn choose_pool<'a>(
     desired_backend: &DesiredBackend,
     empty: &mut Vec<FreePool<'a>>,
@@ -464,8 +466,8 @@ fn add_server(
     }
 }
 
-/// Returns the state that HAProxy reaches once a plan is completed, for its start files. `pools` are
-/// the pools that it will have.
+/// Returns the state that HAProxy reaches once a plan is completed, for its start files. `pools`
+/// are the pools that it will have.
 pub(super) fn expected_state(
     observed: &ObservedState,
     wanted: &DesiredBackends,

@@ -1,11 +1,11 @@
 //! Start files of HAProxy: its configuration with the current servers, and the map of ports.
 //!
 //! They hold the last good state: a HAProxy that is restarted while no agent runs serves the latest
-//! services. All files change atomically, by replacing one symbolic link. HAProxy's working directory
-//! contains them, so they need no absolute paths.
+//! services. All files change atomically, by replacing one symbolic link. HAProxy's working
+//! directory contains them, so they need no absolute paths.
 //!
-//! They contain only names made by [`super::plan`], typed addresses, numbers, and the configured user
-//! and group.
+//! They contain only names made by [`super::plan`], typed addresses, numbers, and the configured
+//! user and group.
 //!
 //! The files are at most a second behind the routes.
 
@@ -102,8 +102,8 @@ fn layout_in(generation: &Path) -> Option<Layout> {
     serde_json::from_slice(&fs::read(generation.join(LAYOUT)).ok()?).ok()
 }
 
-/// Returns the layout with this description. After a reload that succeeded too late, HAProxy runs the
-/// files of the other generation.
+/// Returns the layout with this description. After a reload that succeeded too late, HAProxy runs
+/// the files of the other generation.
 pub(super) fn find_layout(dir: &Path, description: &str) -> Option<Layout> {
     let generations = [CURRENT].into_iter().chain(GENERATIONS);
     let mut layouts = generations.filter_map(|generation| layout_in(&dir.join(generation)));
@@ -132,8 +132,8 @@ fn render_config(layout: &Layout, state: &ObservedState) -> String {
              http-after-response set-header Access-Control-Allow-Origin \"*\"\n"
         );
     }
-    // WebSocket and database connections and gRPC streams may be idle for long. TCP keep-alive detects a lost host
-    // within 22 s.
+    // WebSocket and database connections and gRPC streams may be idle for long. TCP keep-alive
+    // detects a lost host within 22 s.
     for (kind, name, mode, timeout) in [
         (PoolKind::Http, "http", "http", "1m"),
         (PoolKind::Grpc, "grpc", "http", "24h"),

@@ -241,7 +241,8 @@ fn unexpected_response(command: &str, response: &str) -> SocketError {
     SocketError::UnexpectedResponse(command.to_owned(), excerpt(response))
 }
 
-/// Beginning of a response, enough to identify it: HAProxy lists all its commands after an unknown one.
+/// Beginning of a response, enough to identify it: HAProxy lists all its commands after an unknown
+/// one.
 fn excerpt(response: &str) -> String {
     let line = response.lines().next().unwrap_or_default();
     line.chars().take(120).collect()

@@ -1,7 +1,8 @@
 //! Session affinity: maps a client of a sticky route to its instance. No I/O.
 //!
-//! No host remembers anything: a cookie names the instance, or weighted rendezvous hashing chooses it. Hosts of different
-//! versions must agree, and browsers keep cookies, so the hashes and the cookie's format must never change.
+//! No host remembers anything: a cookie names the instance, or weighted rendezvous hashing chooses
+//! it. Hosts of different versions must agree, and browsers keep cookies, so the hashes and the
+//! cookie's format must never change.
 
 use std::{fmt::Write as _, net::IpAddr};
 
@@ -92,7 +93,8 @@ impl Stickiness {
         (!key.is_empty()).then(|| Affinity::Key(xxh3_64(key)))
     }
 
-    /// Returns the attributes of the proxy's cookie for a request, or `None` if the route sets no cookie.
+    /// Returns the attributes of the proxy's cookie for a request, or `None` if the route sets no
+    /// cookie.
     pub(in crate::builtin) fn cookie_attributes(
         &self,
         fields: &(impl RequestFields + ?Sized),
@@ -174,7 +176,8 @@ impl RendezvousScore {
         }
     }
 
-    /// Compares `weight / -ln(hash)`, with the hash between 0 and 1. That gives each instance the share of its weight.
+    /// Compares `weight / -ln(hash)`, with the hash between 0 and 1. That gives each instance the
+    /// share of its weight.
     pub(in crate::builtin) fn exceeds(self, other: Self) -> bool {
         let has_higher_hash = self.hash > other.hash;
         // Logarithms are needed only where hash and weight disagree.

@@ -1,4 +1,5 @@
-//! Load balancing: selects the endpoint for the next connection or request. Pure: the caller passes the time.
+//! Load balancing: selects the endpoint for the next connection or request. Pure: the caller passes
+//! the time.
 //!
 //! Endpoints are selected by weighted round robin. A connection goes to an endpoint with less than
 //! its share of the open connections. A request goes to the next endpoint in round-robin order, or
@@ -8,18 +9,18 @@
 //! A retry goes to the endpoint that was heard from most recently. Hosts that lose power together
 //! are often adjacent in round-robin order, and trying each one costs a second.
 //!
-//! An endpoint that could not be reached is selected last for a while (see [`EJECTION_MIN`]). After that time a single
-//! connection tries it, and the others keep avoiding it until the result is known. So a host that drops packets
-//! delays one client per trial and not all of them.
+//! An endpoint that could not be reached is selected last for a while (see [`EJECTION_MIN`]). After
+//! that time a single connection tries it, and the others keep avoiding it until the result is
+//! known. So a host that drops packets delays one client per trial and not all of them.
 //!
-//! This is passive and local: health is decided by the owner's checks, which remove an endpoint from the routes. The
-//! ejection only bridges the time until they do.
+//! This is passive and local: health is decided by the owner's checks, which remove an endpoint
+//! from the routes. The ejection only bridges the time until they do.
 //!
-//! A client with an [`Affinity`] gets its instance even during an ejection: one broken connection must not end the sessions of
-//! all other clients.
+//! A client with an [`Affinity`] gets its instance even during an ejection: one broken connection
+//! must not end the sessions of all other clients.
 //!
-//! Two random choices balance as well, but guarantee shares only on average. Fewest connections by weight alone would
-//! starve a light endpoint while connections are short and few.
+//! Two random choices balance as well, but guarantee shares only on average. Fewest connections by
+//! weight alone would starve a light endpoint while connections are short and few.
 
 pub(super) mod affinity;
 
@@ -36,7 +37,8 @@ use self::affinity::{Affinity, RendezvousScore};
 use super::{limits::Limits, upstream::Upstream};
 use crate::lock;
 
-/// Ejection time after the first failure, during which an endpoint is selected last; doubles with each failed trial.
+/// Ejection time after the first failure, during which an endpoint is selected last; doubles with
+/// each failed trial.
 pub(super) const EJECTION_MIN: Duration = Duration::from_secs(1);
 /// Maximum ejection time before an endpoint is tried again.
 pub(super) const EJECTION_MAX: Duration = Duration::from_secs(10);
@@ -73,8 +75,8 @@ struct PoolEntry {
     weight: u8,
     /// Whether the endpoint is selected only when no other endpoint responds.
     is_reserve: bool,
-    /// Increases by [`STRIDE`] divided by the weight with each selection: equal for endpoints that received their
-    /// share.
+    /// Increases by [`STRIDE`] divided by the weight with each selection: equal for endpoints that
+    /// received their share.
     progress: u64,
     ejection: Option<Ejection>,
 }
@@ -114,7 +116,8 @@ pub(super) struct SelectedEndpoint {
 }
 
 impl EndpointPool {
-    /// Replaces the endpoints and keeps the state of those that stay. Endpoints with the weight 0 are the reserve.
+    /// Replaces the endpoints and keeps the state of those that stay. Endpoints with the weight 0
+    /// are the reserve.
     pub(super) fn replace(&self, weights: &BTreeMap<Destination, u8>) {
         self.replace_with_identities(weights, &|_| InstanceIdentity::default());
     }
@@ -162,7 +165,8 @@ impl EndpointPool {
         }
     }
 
-    /// Selects the endpoint that a client belongs to, except those in `tried`; `None` if the client can have any.
+    /// Selects the endpoint that a client belongs to, except those in `tried`; `None` if the client
+    /// can have any.
     pub(super) fn pick_sticky(
         &self,
         affinity: Option<Affinity>,
@@ -202,7 +206,8 @@ impl EndpointPool {
         })
     }
 
-    /// Selects an endpoint for a connection, except those in `tried`; `None` when there is no other.
+    /// Selects an endpoint for a connection, except those in `tried`; `None` when there is no
+    /// other.
     pub(super) fn pick(&self, tried: &[Destination], now: Instant) -> Option<SelectedEndpoint> {
         let is_retry = !tried.is_empty();
         let mut inner = lock(&self.inner);
@@ -233,8 +238,8 @@ impl EndpointPool {
             .zip(untried.iter().copied())
             .min_by_key(|&(&open, at)| {
                 let entry = &inner.entries[at];
-                // Share of all connections, including the new one. Rounded up, so that at least one endpoint is below
-                // its share.
+                // Share of all connections, including the new one. Rounded up, so that at least one
+                // endpoint is below its share.
                 let share = (connections * u64::from(entry.weight)).div_ceil(weights.max(1));
                 let contact = entry.retry_rank(is_retry);
                 (
@@ -442,7 +447,8 @@ impl PoolEntry {
         let length = match self.ejection {
             None => EJECTION_MIN,
             Some(ejection) if trial => (ejection.length * 2).min(EJECTION_MAX),
-            // One of several failures at the same time, or a connection sent here because no other endpoint was left.
+            // One of several failures at the same time, or a connection sent here because no other
+            // endpoint was left.
             Some(_) => return,
         };
         self.ejection = Some(Ejection {
@@ -457,7 +463,8 @@ impl PoolEntry {
         self.endpoint.cost(f64::from(self.weight) / heaviest, now)
     }
 
-    /// Order of selection: available endpoints, the reserve, and ejected ones by the end of their ejection.
+    /// Order of selection: available endpoints, the reserve, and ejected ones by the end of their
+    /// ejection.
     fn precedence(&self, now: Instant) -> (bool, bool, Option<Instant>) {
         let ejected = self.ejected_until(now);
         (ejected.is_some(), self.is_reserve, ejected)
@@ -476,7 +483,8 @@ impl PoolEntry {
 }
 
 impl SelectedEndpoint {
-    /// Selects an endpoint again, for a client that is bound to it. Returns `None` if it has left the route.
+    /// Selects an endpoint again, for a client that is bound to it. Returns `None` if it has left
+    /// the route.
     pub(super) fn reselect(endpoint: Arc<Upstream>) -> Option<Self> {
         // Incremented even for a retired endpoint, since dropping `selected` decrements the count.
         endpoint.open.fetch_add(1, Relaxed);

@@ -11,7 +11,8 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::fuzz_support::input::FuzzInput;
 
-/// Relays the requests of a client or the response of an endpoint. The properties are in `http::h1::fuzz`.
+/// Relays the requests of a client or the response of an endpoint. The properties are in
+/// `http::h1::fuzz`.
 pub fn http1(bytes: &[u8]) {
     if let Some(input) = FuzzInput::parse(bytes) {
         block_on(super::http::h1::fuzz::run(&input));

@@ -33,7 +33,8 @@ fn number() -> impl Strategy<Value = u64> {
     prop_oneof![0..8_u64, select(large)]
 }
 
-/// A message that begins with one of the `lines`. Its fields may contradict each other and its body.
+/// A message that begins with one of the `lines`. Its fields may contradict each other and its
+/// body.
 fn message(lines: &'static [&'static str]) -> impl Strategy<Value = String> {
     const FIELDS: &[&str] = &[
         "Transfer-Encoding: chunked",

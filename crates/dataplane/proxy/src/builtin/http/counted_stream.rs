@@ -22,7 +22,8 @@ use crate::{
 /// for a head and a small body.
 const GATHERED_BYTES_MAX: usize = 2048;
 
-/// Number of bytes that identify the protocol of an endpoint: the header of an HTTP/2 frame (RFC 9113, 4.1).
+/// Number of bytes that identify the protocol of an endpoint: the header of an HTTP/2 frame (RFC
+/// 9113, 4.1).
 pub(super) const SNIFF_BYTES: usize = 9;
 
 /// Owner of the byte counters.

@@ -1,6 +1,6 @@
-//! One timer for all deadlines of a connection. It is set with the first deadline, and moved only when it fires or
-//! when a new deadline is earlier: most deadlines are dropped long before, and setting a timer costs more than a
-//! request should.
+//! One timer for all deadlines of a connection. It is set with the first deadline, and moved only
+//! when it fires or when a new deadline is earlier: most deadlines are dropped long before, and
+//! setting a timer costs more than a request should.
 
 use std::{
     ops::DerefMut,
@@ -22,14 +22,16 @@ pub(super) fn unarmed_sleep() -> Sleep {
 }
 
 impl<P: DerefMut<Target = Sleep>> Timer<P> {
-    /// Returns ready when `deadline` has passed; never without one. Wakes the caller's task at that time.
+    /// Returns ready when `deadline` has passed; never without one. Wakes the caller's task at that
+    /// time.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, deadline: Option<Instant>) -> Poll<()> {
         let Some(deadline) = deadline.map(tokio::time::Instant::from_std) else {
             return Poll::Pending;
         };
         let sleep = &mut self.0;
         while deadline < sleep.deadline() || sleep.as_mut().poll(cx).is_ready() {
-            // A timer that is set to a past time wakes the task, which would then be polled again and again.
+            // A timer that is set to a past time wakes the task, which would then be polled again
+            // and again.
             if deadline <= tokio::time::Instant::now() {
                 return Poll::Ready(());
             }

@@ -1,10 +1,13 @@
-//! One request in any version of HTTP: its attempts, the wait for the response, and the entry in the access log.
+//! One request in any version of HTTP: its attempts, the wait for the response, and the entry in
+//! the access log.
 //!
-//! [`Exchange::run`] selects endpoints. For each, the [`ClientSide`] opens a connection and starts an [`Upload`],
-//! [`Exchange::await_head`] waits for the [`EndpointSide`], and the client gets the response while the upload continues.
-//! An attempt can fail only until the client has the head of the response; after that, its transfer is broken off.
+//! [`Exchange::run`] selects endpoints. For each, the [`ClientSide`] opens a connection and starts
+//! an [`Upload`], [`Exchange::await_head`] waits for the [`EndpointSide`], and the client gets the
+//! response while the upload continues. An attempt can fail only until the client has the head of
+//! the response; after that, its transfer is broken off.
 //!
-//! Messages have no common representation: between two peers of one version nothing is converted or allocated.
+//! Messages have no common representation: between two peers of one version nothing is converted or
+//! allocated.
 
 use std::{
     future::poll_fn,
@@ -51,8 +54,8 @@ pub(super) trait ClientSide: Send {
     /// Returns ready when the client can take the next head, and an error when it is gone.
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>>;
 
-    /// Parses a head from an HTTP/1.1 endpoint; an informational one is relayed and yields `None`. The final one may
-    /// be written over the request in `out`.
+    /// Parses a head from an HTTP/1.1 endpoint; an informational one is relayed and yields `None`.
+    /// The final one may be written over the request in `out`.
     fn read_head(
         &mut self,
         bytes: &[u8],
@@ -60,7 +63,8 @@ pub(super) trait ClientSide: Send {
         out: &mut Vec<u8>,
     ) -> ParseResult<Option<Self::Head>>;
 
-    /// Responds with an error of the proxy. Returns the length of the body, or `None` if the client is gone.
+    /// Responds with an error of the proxy. Returns the length of the body, or `None` if the client
+    /// is gone.
     fn send_error(
         &mut self,
         request: &mut Self::Request,

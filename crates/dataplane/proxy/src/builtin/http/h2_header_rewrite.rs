@@ -1,6 +1,6 @@
-//! Header changes for messages of HTTP/2 clients: removes fields that apply to one connection only, and adds the
-//! origin of the request for the endpoint. Pure. HTTP/1.1 from end to end is handled by [`super::h1`], with the same
-//! table of fields.
+//! Header changes for messages of HTTP/2 clients: removes fields that apply to one connection only,
+//! and adds the origin of the request for the endpoint. Pure. HTTP/1.1 from end to end is handled
+//! by [`super::h1`], with the same table of fields.
 //!
 //! RFC 9110 sections 7.6 (forwarding), 7.8 (upgrade); RFC 9112 section 3.2 (the request's target).
 
@@ -114,8 +114,8 @@ pub(super) struct RequestTarget<'a> {
 }
 
 impl<'a> RequestTarget<'a> {
-    /// Parses the target of a request line. A path is accepted as sent: clients and services use more characters than
-    /// the standard allows.
+    /// Parses the target of a request line. A path is accepted as sent: clients and services use
+    /// more characters than the standard allows.
     ///
     /// # Errors
     /// When the target is not valid for a server behind a proxy.

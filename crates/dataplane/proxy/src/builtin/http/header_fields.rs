@@ -1,4 +1,5 @@
-//! Header fields that matter to a proxy, and the rules for forwarding them: one table for all versions of HTTP. Pure.
+//! Header fields that matter to a proxy, and the rules for forwarding them: one table for all
+//! versions of HTTP. Pure.
 //!
 //! RFC 9110 sections 7.6 (forwarding) and 7.8 (upgrade).
 
@@ -80,8 +81,8 @@ impl Field {
         )
     }
 
-    /// Returns whether the field is always forwarded, regardless of Connection: without it the message would change
-    /// its meaning.
+    /// Returns whether the field is always forwarded, regardless of Connection: without it the
+    /// message would change its meaning.
     pub(super) fn is_always_forwarded(self) -> bool {
         matches!(
             self,
@@ -131,7 +132,8 @@ pub(super) fn parse_digits(text: &[u8]) -> Option<u64> {
     str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// Returns whether a request may be sent again when it is unknown whether it has arrived (RFC 9110, 9.2.2).
+/// Returns whether a request may be sent again when it is unknown whether it has arrived (RFC 9110,
+/// 9.2.2).
 pub(super) fn is_idempotent(method: &str) -> bool {
     matches!(
         method,

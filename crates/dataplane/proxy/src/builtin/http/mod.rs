@@ -1,18 +1,20 @@
-//! HTTP and WebSocket mode: balances requests, not connections. Serves HTTP/1.1 and HTTP/2 without TLS, distinguished
-//! by their first bytes.
+//! HTTP and WebSocket mode: balances requests, not connections. Serves HTTP/1.1 and HTTP/2 without
+//! TLS, distinguished by their first bytes.
 //!
-//! Requests received over HTTP/1.1 go to endpoints over HTTP/1.1 ([`h1`]). Requests received over HTTP/2 go to an
-//! endpoint in the version that it supports ([`h2`]). Both implement the client's and the endpoint's side of one
-//! [`exchange`].
+//! Requests received over HTTP/1.1 go to endpoints over HTTP/1.1 ([`h1`]). Requests received over
+//! HTTP/2 go to an endpoint in the version that it supports ([`h2`]). Both implement the client's
+//! and the endpoint's side of one [`exchange`].
 //!
 //! Connections of other protocols are relayed as in tcp mode ([`non_http`]).
 //!
-//! Informational responses (100, 103) pass. Clients share HTTP/1.1 connections to instances, but not HTTP/2 connections.
-//! After NTLM or Negotiate authentication, a connection to an instance serves only that client. Over HTTP/2, such
-//! authentication lasts for one request, so only Kerberos works.
+//! Informational responses (100, 103) pass. Clients share HTTP/1.1 connections to instances, but
+//! not HTTP/2 connections. After NTLM or Negotiate authentication, a connection to an instance
+//! serves only that client. Over HTTP/2, such authentication lasts for one request, so only
+//! Kerberos works.
 //!
-//! Any request with up to 64 KiB of body is retried if the instance reports by HTTP/2 that it has not processed it. If an
-//! instance responds before it has read the request, the [`upload`] continues.
+//! Any request with up to 64 KiB of body is retried if the instance reports by HTTP/2 that it has
+//! not processed it. If an instance responds before it has read the request, the [`upload`]
+//! continues.
 
 mod counted_stream;
 mod date;
@@ -42,7 +44,8 @@ use super::{
     tcp::connection::{self, Caller},
 };
 
-/// Maximum length of a message head, in bytes. Services send up to some 64 KiB, in cookies and security policies.
+/// Maximum length of a message head, in bytes. Services send up to some 64 KiB, in cookies and
+/// security policies.
 const HEAD_BYTES_MAX: usize = 256 * 1024;
 /// Lingering close: how long to keep reading after the final response, so that a reset does not
 /// discard it while the client is still sending. `LINGER` limits the time without new data,
@@ -117,8 +120,8 @@ fn boxed_cold<'a, T>(
     Box::pin(future)
 }
 
-/// Closes the write half and reads the remaining input for a while: an immediate close would send a reset, which can
-/// discard data that the client has not read yet.
+/// Closes the write half and reads the remaining input for a while: an immediate close would send a
+/// reset, which can discard data that the client has not read yet.
 async fn linger(mut client: TcpStream) {
     if SockRef::from(&client).shutdown(Shutdown::Write).is_err() {
         return;

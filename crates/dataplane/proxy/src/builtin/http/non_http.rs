@@ -1,5 +1,5 @@
-//! Other protocols at a port in http mode, such as a database whose container has no label ProxyMode. Their connections
-//! are relayed as in tcp mode.
+//! Other protocols at a port in http mode, such as a database whose container has no label
+//! ProxyMode. Their connections are relayed as in tcp mode.
 //!
 //! A client that speaks first is recognised by its first token. If the client stays silent, the
 //! protocol may be one where the server speaks first, as in MySQL and SMTP. The proxy then connects
@@ -42,8 +42,8 @@ pub(super) fn is_non_http(bytes: &[u8]) -> bool {
     }
 }
 
-/// Connects a silent client to an endpoint, and relays their bytes if the endpoint speaks first. Otherwise returns the
-/// client.
+/// Connects a silent client to an endpoint, and relays their bytes if the endpoint speaks first.
+/// Otherwise returns the client.
 pub(super) async fn serve_silent(
     client: TcpStream,
     caller: Caller,
@@ -76,7 +76,8 @@ pub(super) async fn serve_silent(
     None
 }
 
-/// Connects to an endpoint, and waits for its first bytes. Returns `None` if it fails or speaks HTTP.
+/// Connects to an endpoint, and waits for its first bytes. Returns `None` if it fails or speaks
+/// HTTP.
 async fn read_greeting(
     caller: Caller,
     port: &ServedPort,

@@ -1,9 +1,10 @@
 //! Retry policy for HTTP requests.
 //!
-//! If nothing of a request was sent, it is retried on the next endpoint; each endpoint is tried once. A request that
-//! was sent and lost is repeated if that is safe: it must be idempotent and have no body. If its connection was lost, it is
-//! repeated once, as it may be the cause. If its host has vanished, the other endpoints are tried as well: several hosts
-//! can lose their power together.
+//! If nothing of a request was sent, it is retried on the next endpoint; each endpoint is tried
+//! once. A request that was sent and lost is repeated if that is safe: it must be idempotent and
+//! have no body. If its connection was lost, it is repeated once, as it may be the cause. If its
+//! host has vanished, the other endpoints are tried as well: several hosts can lose their power
+//! together.
 //!
 //! A request that is safe to send again may also [wait](ClientWait) for an unresponsive host or for
 //! an instance.
@@ -98,8 +99,8 @@ impl Attempt<'_> {
         connection::dial(&self.selected, self.port, self.shared, unheard_max).await
     }
 
-    /// Records a failure on an HTTP/1.1 connection, which was opened for the request if it `is_fresh`.
-    /// Returns the failure of the attempt.
+    /// Records a failure on an HTTP/1.1 connection, which was opened for the request if it
+    /// `is_fresh`. Returns the failure of the attempt.
     pub(super) fn record_failure(&self, failure: AttemptError, is_fresh: bool) -> AttemptError {
         let pool = &self.port.pool;
         match failure {
@@ -224,7 +225,8 @@ impl<'a> Attempts<'a> {
             .or_else(sticky)
             .or_else(|| pool.pick_for_request(&but_lost, self.now));
         if selected.is_none() && !self.lost.is_empty() {
-            // The connection was lost, not necessarily the endpoint: without an alternative it is tried again.
+            // The connection was lost, not necessarily the endpoint: without an alternative it is
+            // tried again.
             self.lost.clear();
             self.was_repeated = true;
             self.is_last_resort = true;
@@ -250,7 +252,8 @@ impl<'a> Attempts<'a> {
         })
     }
 
-    /// Waits for an instance after this error of [`Self::next`], if the port expects one. Returns whether to go on.
+    /// Waits for an instance after this error of [`Self::next`], if the port expects one. Returns
+    /// whether to go on.
     pub(super) async fn wait_for_instance(&mut self, error: &ProxyError) -> bool {
         let is_unsent = matches!(
             error,
@@ -322,7 +325,8 @@ impl<'a> Attempts<'a> {
                 self.tried.push(upstream.destination);
             }
             AttemptError::Delayed(waited) => {
-                // The endpoint has not failed: the wait counts neither for the deadline nor as an attempt.
+                // The endpoint has not failed: the wait counts neither for the deadline nor as an
+                // attempt.
                 self.started += waited;
                 self.count -= 1;
                 if self.count > 0 {

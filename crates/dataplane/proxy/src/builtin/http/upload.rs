@@ -36,14 +36,16 @@ const READING_BYTES_MIN: u64 = 1 << 20;
 /// since an endpoint that never reads it looks like one that is busy.
 const STALL_WARNING_AFTER: Duration = Duration::from_secs(8);
 
-/// Returns whether a response with this status accepts the request, so that the endpoint may need all of its body.
+/// Returns whether a response with this status accepts the request, so that the endpoint may need
+/// all of its body.
 pub(super) fn is_success(status: u16) -> bool {
     status / 100 == 2
 }
 
 /// Returns how long an upload may stall after the end of a response with this status.
 pub(super) fn stall_timeout(status: u16, limits: &Limits) -> Duration {
-    // Some clients read the response only after they have sent everything, and a rejection must not wait long.
+    // Some clients read the response only after they have sent everything, and a rejection must not
+    // wait long.
     if is_success(status) {
         limits.idle_timeout
     } else {
@@ -56,7 +58,8 @@ pub(super) fn stall_timeout(status: u16, limits: &Limits) -> Duration {
 pub(super) enum UploadEnd {
     /// The whole body was written to the endpoint's connection.
     Whole,
-    /// The endpoint has closed its connection, and does not want the rest. The client is still sending.
+    /// The endpoint has closed its connection, and does not want the rest. The client is still
+    /// sending.
     Declined,
     /// The client does not send the rest, or the endpoint leaves it unread after a rejection.
     Abandoned,
@@ -115,7 +118,8 @@ impl<'a> Upload<'a> {
         })?
     }
 
-    /// Sends the rest of the body after the end of a response with this `status`, until no data moves for `pause_max`.
+    /// Sends the rest of the body after the end of a response with this `status`, until no data
+    /// moves for `pause_max`.
     pub(super) async fn finish(
         &mut self,
         status: u16,
@@ -226,7 +230,8 @@ impl UploadProgress {
         self.sent_bytes.load(Relaxed)
     }
 
-    /// Records that the endpoint will close the connection or the stream, and so may not read all of the body.
+    /// Records that the endpoint will close the connection or the stream, and so may not read all
+    /// of the body.
     pub(super) fn record_closing(&self) {
         self.may_be_declined.store(true, Relaxed);
     }

@@ -1,8 +1,8 @@
 //! Number of clients that the proxy serves at a time, derived from its file descriptors.
 //!
-//! A client takes two descriptors: its own connection, and one to an endpoint. Both are reserved before the client is
-//! served; further clients wait. An HTTP/2 client whose requests need several connections at a time takes as many
-//! permits.
+//! A client takes two descriptors: its own connection, and one to an endpoint. Both are reserved
+//! before the client is served; further clients wait. An HTTP/2 client whose requests need several
+//! connections at a time takes as many permits.
 
 use std::sync::{
     Arc,
@@ -78,8 +78,8 @@ impl ClientCapacity {
         capacity
     }
 
-    /// Adapts the number of permits to the number of open ports. Permits in use are withdrawn by later calls. Only one
-    /// task may call this.
+    /// Adapts the number of permits to the number of open ports. Permits in use are withdrawn by
+    /// later calls. Only one task may call this.
     pub(in crate::builtin) fn adjust_for_ports(&self, ports: usize) {
         let wanted = clients_max(self.descriptors, ports).min(self.configured);
         resize(&self.permits, &self.size, wanted);

@@ -34,11 +34,11 @@ pub struct Options {
 /// Limits and timeouts of the data plane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
-    /// Connect timeout of an endpoint while another is left to try; 800 ms. Linux retransmits a lost SYN after 1 s: a
-    /// longer timeout gains nothing before that.
+    /// Connect timeout of an endpoint while another is left to try; 800 ms. Linux retransmits a
+    /// lost SYN after 1 s: a longer timeout gains nothing before that.
     pub connect_timeout: Duration,
-    /// Connect timeout of the last endpoint; 4 s, so that two lost packets (Linux retransmits the SYN after 1 s and
-    /// after 3 s) cost time and not the connection.
+    /// Connect timeout of the last endpoint; 4 s, so that two lost packets (Linux retransmits the
+    /// SYN after 1 s and after 3 s) cost time and not the connection.
     pub connect_timeout_last: Duration,
     /// Time after which no further endpoint is tried for a connection; 10 s.
     pub connect_deadline: Duration,
@@ -48,8 +48,9 @@ pub struct Limits {
     /// process's file descriptors do not suffice: see [`client_capacity`]. One more per ServicePort
     /// is accepted and waits for a permit; the rest wait in the listener's backlog.
     pub connections_max: usize,
-    /// Response timeout, from the last byte of the request to the beginning of the response; 60 s, zero for none. The
-    /// response itself may take any time, and so may the beginning of a gRPC stream.
+    /// Response timeout, from the last byte of the request to the beginning of the response; 60 s,
+    /// zero for none. The response itself may take any time, and so may the beginning of a gRPC
+    /// stream.
     pub response_timeout: Duration,
     /// How long an endpoint's host may leave a request that cannot be retried unacknowledged; 18 s.
     /// Retransmission intervals double, so an outage of 8 s can delay the acknowledgement by twice

@@ -83,7 +83,8 @@ impl SessionBudget {
         let count_max = (capacity.max().min(ports.count) / SHARE).max(1);
         let mut table = lock(&self.table);
         let free = (table.count < count_max).then(|| capacity.permits.clone().try_acquire_owned());
-        // A permit is for two descriptors, so the evicted session may close its socket a moment later.
+        // A permit is for two descriptors, so the evicted session may close its socket a moment
+        // later.
         let permit = free.and_then(Result::ok).or_else(|| table.evict())?;
         let (time, number) = (self.time(now), table.next_number);
         let usage = Arc::new(SessionActivity {

@@ -182,8 +182,8 @@ pub(in crate::builtin) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG.cast_unsigned())
 }
 
-/// Whether a TCP socket is bound to this port on `0.0.0.0` or `::`. On macOS, `SO_REUSEADDR` would let the proxy bind
-/// 127.0.0.1 anyway, and take over that socket's local clients.
+/// Whether a TCP socket is bound to this port on `0.0.0.0` or `::`. On macOS, `SO_REUSEADDR` would
+/// let the proxy bind 127.0.0.1 anyway, and take over that socket's local clients.
 fn is_bound_on_wildcard(port: u16) -> bool {
     let probe = |address: SocketAddr| -> io::Result<()> {
         let (socket, _) = net::namespace::tcp_socket(address, None)?;
@@ -289,8 +289,8 @@ impl ClientAcceptor {
         }
     }
 
-    /// Accepts the connections in the listen queue before the socket closes, which would reset them. Asks the kernel,
-    /// because the runtime may not know of the last ones yet.
+    /// Accepts the connections in the listen queue before the socket closes, which would reset
+    /// them. Asks the kernel, because the runtime may not know of the last ones yet.
     fn accept_waiting(&self, socket: &TcpListener) {
         for _ in 0..BACKLOG {
             let Some(client) = accept_now(socket) else {
@@ -373,7 +373,8 @@ async fn handle_accept_error(error: &io::Error, port: &ServedPort, shared: &Prox
     shared.wait_for_descriptor().await;
 }
 
-/// Returns whether the client gave up before its connection was accepted, which is no failure of the proxy.
+/// Returns whether the client gave up before its connection was accepted, which is no failure of
+/// the proxy.
 fn is_client_abort(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(

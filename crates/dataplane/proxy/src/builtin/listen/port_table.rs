@@ -1,4 +1,5 @@
-//! The ServicePorts of the built-in proxy with their listeners. All sockets open and close here, a batch at a time.
+//! The ServicePorts of the built-in proxy with their listeners. All sockets open and close here, a
+//! batch at a time.
 //!
 //! When a port changes its interception mode, the new socket is opened first, then the kernel is
 //! reconfigured, and then the old socket accepts its last clients. So no client is refused.
@@ -104,7 +105,8 @@ impl PortEntry {
         })
     }
 
-    /// Returns whether the status may differ from the `published` one, although the route is the same.
+    /// Returns whether the status may differ from the `published` one, although the route is the
+    /// same.
     pub(in crate::builtin) fn has_changed(&self, published: Option<&PortStatus>) -> bool {
         match published {
             Some(published) => {
@@ -221,8 +223,8 @@ impl PortTable {
         changed
     }
 
-    /// Retries ports that did not open, closes those that have been without a route for [`VACANT_HOLD`], and repairs the
-    /// redirections after changes by other programs.
+    /// Retries ports that did not open, closes those that have been without a route for
+    /// [`VACANT_HOLD`], and repairs the redirections after changes by other programs.
     pub(in crate::builtin) async fn check(&mut self, now: Instant) {
         let is_over = |since| now.saturating_duration_since(since) >= VACANT_HOLD;
         let (mut failed, mut gone) = (Vec::new(), BTreeSet::new());
@@ -301,7 +303,8 @@ impl PortTable {
         Some(Listener::start(socket, intake, port, &self.shared))
     }
 
-    /// Gives the `unplaced` ports the sockets that their placements require, and closes the ports that are `gone`.
+    /// Gives the `unplaced` ports the sockets that their placements require, and closes the ports
+    /// that are `gone`.
     async fn reconcile_sockets(&mut self, unplaced: &[PortKey], gone: &BTreeSet<PortKey>) {
         let mut replaced = Vec::new();
         for key in unplaced {

@@ -1,7 +1,7 @@
 //! Sockets of ServicePorts, and the three ways in which clients reach them: see [`Intake`].
 //!
-//! A [`PortPlacement`] names the preferred interception mode, and the fallback if the kernel does not
-//! support steering.
+//! A [`PortPlacement`] names the preferred interception mode, and the fallback if the kernel does
+//! not support steering.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

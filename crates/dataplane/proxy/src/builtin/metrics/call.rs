@@ -10,11 +10,12 @@ use super::call_meter::Meter;
 
 /// Time without a response from which readings report a request as waiting.
 const OVERDUE_AFTER: Duration = Duration::from_secs(1);
-/// A client that closes its half within this time after its request has merely finished sending, as netcat does. One that
-/// closes later has given up.
+/// A client that closes its half within this time after its request has merely finished sending, as
+/// netcat does. One that closes later has given up.
 pub(in crate::builtin) const HALF_CLOSE_WITHIN: Duration = Duration::from_millis(50);
 
-/// A request or a connection. One that is dropped without a response has failed: its client has given up.
+/// A request or a connection. One that is dropped without a response has failed: its client has
+/// given up.
 #[derive(Debug)]
 pub(in crate::builtin) struct Call<'a> {
     source: &'a Meter,
@@ -39,7 +40,8 @@ enum Stage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::builtin) enum ClientDeadline {
     Unknown,
-    /// A gRPC call with a deadline. If it is cancelled from this time on, its status is `DEADLINE_EXCEEDED`.
+    /// A gRPC call with a deadline. If it is cancelled from this time on, its status is
+    /// `DEADLINE_EXCEEDED`.
     At(Instant),
     /// A gRPC call without a deadline. It may be a subscription, whose response can begin at any
     /// time.

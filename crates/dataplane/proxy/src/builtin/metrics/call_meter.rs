@@ -1,4 +1,5 @@
-//! Counts of the calls of one source, or to one instance. [`crate::builtin::meter_registry`] keeps and reads them.
+//! Counts of the calls of one source, or to one instance. [`crate::builtin::meter_registry`] keeps
+//! and reads them.
 
 use std::{
     collections::BTreeMap,

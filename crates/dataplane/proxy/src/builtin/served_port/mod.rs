@@ -46,7 +46,8 @@ pub(super) struct ServedPort {
     /// Whether the route has sticky sessions. Lets requests on other routes skip the lock on
     /// `owner`.
     is_sticky: AtomicBool,
-    /// Whether this proxy no longer accepts clients for the port. Open connections then end with their next response.
+    /// Whether this proxy no longer accepts clients for the port. Open connections then end with
+    /// their next response.
     is_closed: AtomicBool,
     /// Rate-limits the warning about responses that are malformed or exceed a limit.
     rejected_responses: Mutex<RepeatedFailure>,
@@ -132,8 +133,8 @@ impl ServedPort {
         }
     }
 
-    /// Applies `route` to new connections. Instances that share an address are one endpoint, with the largest of
-    /// their weights.
+    /// Applies `route` to new connections. Instances that share an address are one endpoint, with
+    /// the largest of their weights.
     pub(super) fn apply_route(&self, route: &Route) {
         let (mut own, mut weights) = (BTreeSet::new(), BTreeMap::<_, u8>::new());
         // Several containers can have one address: if they share a network namespace, or if one has
@@ -258,7 +259,8 @@ impl ServedPort {
         lock(&self.owner).service.clone()
     }
 
-    /// Returns whether the status may differ from `published`, the last one published, although the route is the same.
+    /// Returns whether the status may differ from `published`, the last one published, although the
+    /// route is the same.
     pub(super) fn has_changed(&self, published: &PortStatus) -> bool {
         let counts = &self.counts;
         let is_avoided = |endpoint: &EndpointStatus| endpoint.avoided;

@@ -1,4 +1,5 @@
-//! Protocol of the service at a port in http mode, as far as its traffic has shown it: see [`crate::builtin::http`].
+//! Protocol of the service at a port in http mode, as far as its traffic has shown it: see
+//! [`crate::builtin::http`].
 
 use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},

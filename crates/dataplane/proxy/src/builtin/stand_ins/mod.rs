@@ -2,12 +2,13 @@
 //! the service's ports in its own network namespace and passes the sockets to this proxy, which
 //! serves them like service ports.
 //!
-//! The stand-in keeps its sockets. So a hand-over passes none: the old proxy hangs up, the stand-ins connect to the new one,
-//! and clients wait in the sockets meanwhile.
+//! The stand-in keeps its sockets. So a hand-over passes none: the old proxy hangs up, the
+//! stand-ins connect to the new one, and clients wait in the sockets meanwhile.
 //!
 //! An additional port lets Prometheus scrape individual instances: see [`prometheus_port`].
 //!
-//! These ports need no access control, since only the containers in the networks of a stand-in and this host reach them.
+//! These ports need no access control, since only the containers in the networks of a stand-in and
+//! this host reach them.
 
 mod prometheus_port;
 mod services;

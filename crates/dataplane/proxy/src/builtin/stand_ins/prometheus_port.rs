@@ -6,7 +6,8 @@
 //! scrape stay those of the user's job. The port reaches only the stand-in's own service, so the
 //! stand-in's networks still determine who may call it.
 //!
-//! A connection carries one request. Prometheus would reuse it for any other target at the same address.
+//! A connection carries one request. Prometheus would reuse it for any other target at the same
+//! address.
 //!
 //! Source: <https://prometheus.io/docs/prometheus/latest/http_sd/>.
 
@@ -152,7 +153,8 @@ async fn relay(
             },
             count = client.read(&mut next), if may_send => match count? {
                 0 => may_send = false,
-                // The instance has ignored `connection: close`. The client repeats this request on a new connection.
+                // The instance has ignored `connection: close`. The client repeats this request on
+                // a new connection.
                 _ => return Err(io::ErrorKind::ConnectionAborted.into()),
             },
         }

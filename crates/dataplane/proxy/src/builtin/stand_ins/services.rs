@@ -1,4 +1,5 @@
-//! The services that have a stand-in on this host, with the state of their ports. Stand-ins of one service share that state.
+//! The services that have a stand-in on this host, with the state of their ports. Stand-ins of one
+//! service share that state.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,5 @@
-//! Connection to one stand-in: gets its sockets, and accepts their clients unless these are to wait for an instance.
+//! Connection to one stand-in: gets its sockets, and accepts their clients unless these are to wait
+//! for an instance.
 //!
 //! A port opens when an instance first serves it, so `nc -z db 5432` waits as it does on a single
 //! host. It stays open through a deploy or a move, and closes when its clients' wait has timed out.
@@ -244,7 +245,8 @@ impl StandInSession {
                 .has_partner(routes, &|other| other.availability == Availability::Routed)
     }
 
-    /// Moves the scrape port to the first number that the service does not use. Returns whether the service has targets.
+    /// Moves the scrape port to the first number that the service does not use. Returns whether the
+    /// service has targets.
     async fn choose_scrape_port(&mut self) -> io::Result<bool> {
         let targets = self
             .service

@@ -49,8 +49,8 @@ pub(in crate::builtin) struct Caller {
 }
 
 impl Caller {
-    /// Returns whether the client may use the endpoint that was just selected. The route may have turned private since
-    /// the connection was accepted.
+    /// Returns whether the client may use the endpoint that was just selected. The route may have
+    /// turned private since the connection was accepted.
     pub(in crate::builtin) fn may_proceed(self, port: &ServedPort, shared: &ProxyState) -> bool {
         let origin = ClientAddress {
             address: self.address,
@@ -90,7 +90,8 @@ pub(in crate::builtin) struct ConnectFailure {
     last_tried: Option<Arc<Upstream>>,
 }
 
-/// Connects a client that has sent the bytes `early` to an endpoint, and relays bytes until both sides are done.
+/// Connects a client that has sent the bytes `early` to an endpoint, and relays bytes until both
+/// sides are done.
 pub(in crate::builtin) async fn serve_tcp(
     client: TcpStream,
     caller: Caller,
@@ -197,7 +198,8 @@ pub(in crate::builtin) async fn connect(
     Err(ConnectFailure { last_tried })
 }
 
-/// Connects to one endpoint and records the result in the pool; `unheard_max` as in [`set_socket_options`].
+/// Connects to one endpoint and records the result in the pool; `unheard_max` as in
+/// [`set_socket_options`].
 ///
 /// # Errors
 /// When the endpoint refuses, or does not accept in time.
@@ -231,7 +233,8 @@ pub(in crate::builtin) async fn dial(
             .map(Link::Tcp),
         };
         match attempt {
-            // Without a free descriptor no other endpoint could be reached either, so wait for this one.
+            // Without a free descriptor no other endpoint could be reached either, so wait for this
+            // one.
             Err(error) if is_exhaustion(&error) && waited < limits.connect_deadline => {
                 shared.wait_for_descriptor().await;
                 waited += SHORTAGE_BACKOFF;
@@ -280,7 +283,8 @@ fn record_connect_failure(error: &io::Error, selected: &SelectedEndpoint, port: 
     }
 }
 
-/// Connects to an instance without a tunnel. Fails if its container has gone, whoever has the address now.
+/// Connects to an instance without a tunnel. Fails if its container has gone, whoever has the
+/// address now.
 pub(in crate::builtin) async fn connect_directly(
     instance: &Upstream,
     shared: &ProxyState,
@@ -312,15 +316,15 @@ fn create_socket(instance: &Upstream, shared: &ProxyState) -> io::Result<(TcpSoc
     Ok((socket, address))
 }
 
-/// Returns whether the error has a local cause, unrelated to the endpoint: this process or host has run out of file
-/// descriptors, memory, or local ports.
+/// Returns whether the error has a local cause, unrelated to the endpoint: this process or host has
+/// run out of file descriptors, memory, or local ports.
 fn is_local_error(error: &io::Error) -> bool {
     is_exhaustion(error) || is_port_unavailable(error)
 }
 
-/// Rejects a connection of the proxy to itself. A socket that connects to a free port of its own host can get that
-/// very port as its source port, and is then connected to itself. A proxy that listens on all addresses can reach
-/// itself at any of them.
+/// Rejects a connection of the proxy to itself. A socket that connects to a free port of its own
+/// host can get that very port as its source port, and is then connected to itself. A proxy that
+/// listens on all addresses can reach itself at any of them.
 fn reject_loop(stream: TcpStream, port: &ServedPort) -> io::Result<TcpStream> {
     let (local, peer) = (stream.local_addr()?, stream.peer_addr()?);
     let to_itself = local == peer;

@@ -1,9 +1,9 @@
 //! Copies bytes between two sockets in both directions. Each direction ends on its own.
 //!
-//! An idle connection costs no buffer: a chunk is read into a per-thread buffer and written at once. Only the part
-//! that the receiver does not accept is kept, until it does. So a slow receiver slows its sender down, and 65,536
-//! idle connections need no gigabytes. While a sender is ahead, its bytes are not copied at all where the system
-//! supports it (`splice`).
+//! An idle connection costs no buffer: a chunk is read into a per-thread buffer and written at
+//! once. Only the part that the receiver does not accept is kept, until it does. So a slow receiver
+//! slows its sender down, and 65,536 idle connections need no gigabytes. While a sender is ahead,
+//! its bytes are not copied at all where the system supports it (`splice`).
 
 #[cfg(target_os = "linux")]
 mod splice;
@@ -31,7 +31,8 @@ use crate::builtin::{
     upstream::{Upstream, wait_for_host_loss},
 };
 
-/// Time for the last data of an endpoint that has stopped reading to reach the client, before the reset.
+/// Time for the last data of an endpoint that has stopped reading to reach the client, before the
+/// reset.
 const LAST_DATA_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time within which a working endpoint responds or closes after its client has given up.
 const REACTION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -129,8 +130,8 @@ impl ResponseWait {
     }
 }
 
-/// Copies until both sides have closed their half, or until either fails. There is no time limit, except for the loss of
-/// the endpoint's host.
+/// Copies until both sides have closed their half, or until either fails. There is no time limit,
+/// except for the loss of the endpoint's host.
 ///
 /// The `call` fails if the endpoint breaks the connection, or if the client gives up and the
 /// endpoint does not react. A receiver of one-way traffic never responds either, but it closes when
@@ -159,7 +160,8 @@ pub(in crate::builtin) async fn copy_bidirectional(
         tokio::select! {
             biased;
             sent = &mut up => match sent {
-                // The endpoint may have sent the reason, such as a response to an upload that is too large.
+                // The endpoint may have sent the reason, such as a response to an upload that is
+                // too large.
                 Err(CopyError::To(error)) => {
                     // Only a reset is a failure: a write after the endpoint's graceful close yields
                     // a broken pipe.
@@ -231,8 +233,8 @@ async fn copy_one_way(
     Ok(())
 }
 
-/// Copies `left` bytes, or fewer if the sender closes its half earlier. Subtracts every byte that it reads, also if the write
-/// fails.
+/// Copies `left` bytes, or fewer if the sender closes its half earlier. Subtracts every byte that
+/// it reads, also if the write fails.
 ///
 /// # Errors
 /// When either side fails.
@@ -266,8 +268,8 @@ pub(in crate::builtin) async fn copy_up_to(
     Ok(())
 }
 
-/// Reads once, and writes as much as the receiver accepts without waiting. Returns the number of bytes read, and those
-/// that are not written.
+/// Reads once, and writes as much as the receiver accepts without waiting. Returns the number of
+/// bytes read, and those that are not written.
 fn poll_step(
     cx: &mut Context<'_>,
     from: Socket<'_>,

@@ -172,7 +172,8 @@ async fn lost_idempotent_request_is_retried_on_a_new_connection() {
     let (mut client, mut first) = (rig.send(GET).await, peer.request().await);
     respond(&mut first, &mut client).await;
 
-    // The persistent connection is lost with the next request; the only endpoint is tried again on a new one.
+    // The persistent connection is lost with the next request; the only endpoint is tried again on
+    // a new one.
     send(&mut client, GET).await;
     read_head(&mut first).await;
     drop(first);
@@ -399,7 +400,8 @@ async fn ambiguous_requests_never_reach_an_endpoint() {
         assert_contains(&response, "proxy-status: sidecar");
         assert_contains(&response, reason);
     }
-    // Both a length and chunks: the length is dropped, as the standard requires, and the endpoint sees one framing.
+    // Both a length and chunks: the length is dropped, as the standard requires, and the endpoint
+    // sees one framing.
     let both =
         "POST / HTTP/1.1\r\nHost: w\r\nContent-Length: 99\r\nTransfer-Encoding: chunked\r\n\r\n";
     let _client = rig.send(&format!("{both}3\r\nabc\r\n0\r\n\r\n")).await;

@@ -16,7 +16,8 @@ use super::{
 /// Maximum number of wake-ups per second: counts are published, and UDP sessions are checked.
 const WAKEUPS_MAX: u64 = 20;
 
-/// Starts a proxy and opens connections by `open`, and leaves them alone for longer than the longest timeout.
+/// Starts a proxy and opens connections by `open`, and leaves them alone for longer than the
+/// longest timeout.
 fn leave_idle<T>(open: impl AsyncFnOnce(Limits) -> T + Send + 'static) {
     let (wakeups_tx, wakeups_rx) = channel();
     std::thread::spawn(move || {

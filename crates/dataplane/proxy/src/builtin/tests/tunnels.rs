@@ -566,7 +566,8 @@ async fn new_clients_reuse_a_stream_until_its_proxy_retires() {
         assert_status(&read_head(&mut client).await, 200);
         pass_exactly(server, &mut client, &pattern(length)).await;
     }
-    // The client's proxy closes the idle stream in order, so the other one need not wait for its drain timeout.
+    // The client's proxy closes the idle stream in order, so the other one need not wait for its
+    // drain timeout.
     pair.far.rig.shutdown.cancel();
     assert_eq!(rest(&mut server.unwrap()).await, "");
     pair.far.rig.stop().await;

@@ -1,9 +1,9 @@
 //! UDP sessions multiplexed over a tunnel stream. All sessions with one instance share a stream, so
 //! a session needs no connection of its own.
 //!
-//! A message is a session's number (4 bytes), a length (2 bytes), and a datagram. The length [`CLOSE`] stands for no datagram:
-//! the client ends the session, or the server reports that the instance refuses it. Datagrams that find a full queue are
-//! dropped, as by any router.
+//! A message is a session's number (4 bytes), a length (2 bytes), and a datagram. The length
+//! [`CLOSE`] stands for no datagram: the client ends the session, or the server reports that the
+//! instance refuses it. Datagrams that find a full queue are dropped, as by any router.
 
 use std::{
     collections::HashMap,
@@ -78,8 +78,9 @@ pub(in crate::builtin) struct MessageQueue {
 }
 
 impl TunnelUdpSession {
-    /// Starts a session with the endpoint behind the tunnel at `address`. Cancels `refused` if the instance refuses a
-    /// datagram, or if the tunnel fails. `unheard_max` is as in [`set_socket_options`].
+    /// Starts a session with the endpoint behind the tunnel at `address`. Cancels `refused` if the
+    /// instance refuses a datagram, or if the tunnel fails. `unheard_max` is as in
+    /// [`set_socket_options`].
     pub(in crate::builtin) fn open(
         slot: &DatagramStreamSlot,
         (address, tag): (SocketAddr, u64),
@@ -138,7 +139,8 @@ impl TunnelUdpSession {
     /// Waits for a reply. Cancel safe.
     ///
     /// # Errors
-    /// `ConnectionAborted` if the session has lost its stream. Unless it was refused, another stream may work.
+    /// `ConnectionAborted` if the session has lost its stream. Unless it was refused, another
+    /// stream may work.
     pub(in crate::builtin) async fn receive(&self) -> io::Result<Vec<u8>> {
         let reply = poll_fn(|cx| lock(&self.replies_rx).poll_recv(cx)).await;
         reply.ok_or_else(|| io::ErrorKind::ConnectionAborted.into())
@@ -226,8 +228,8 @@ impl DatagramStream {
     }
 }
 
-/// Sends the queue and passes received messages to `deliver`, until the peer ends the stream or, after a write, this side
-/// `is_done`.
+/// Sends the queue and passes received messages to `deliver`, until the peer ends the stream or,
+/// after a write, this side `is_done`.
 pub(in crate::builtin) async fn exchange(
     channel: &TlsChannel,
     queue: &MessageQueue,

@@ -1,10 +1,13 @@
-//! Fuzz target for the frames of a tunnel, behind a real handshake. Whatever a proxy with the key sends, and whatever happens to
-//! it on the way:
+//! Fuzz target for the frames of a tunnel, behind a real handshake. Whatever a proxy with the key
+//! sends, and whatever happens to it on the way:
 //!
-//! - Streams and signals are those that [`decode`] finds, regardless of TLS records, pieces and the reader's buffer.
-//! - After damage, a stream is complete only if its end was in an intact record. No byte is invented.
+//! - Streams and signals are those that [`decode`] finds, regardless of TLS records, pieces and the
+//!   reader's buffer.
+//! - After damage, a stream is complete only if its end was in an intact record. No byte is
+//!   invented.
 //! - A stream that is sent back has the same data.
-//! - Its data divides into datagrams without a gap, and a datagram is delivered only when it is complete.
+//! - Its data divides into datagrams without a gap, and a datagram is delivered only when it is
+//!   complete.
 
 use std::{
     future::poll_fn,
@@ -95,7 +98,8 @@ fn damage_record(records: &mut Vec<Vec<u8>>, damage: u8, place: u8) -> usize {
     let at = usize::from(damage / 4) * record.len() / 64;
     match damage % 4 {
         0 => return records.len(),
-        // The TLS library ignores type and version in the header of a record, and authenticates the constants instead.
+        // The TLS library ignores type and version in the header of a record, and authenticates the
+        // constants instead.
         1 if at < 3 => return records.len(),
         1 => record[at] ^= 1,
         2 => {

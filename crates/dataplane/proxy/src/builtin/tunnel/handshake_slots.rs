@@ -21,7 +21,8 @@ use tokio_util::sync::CancellationToken;
 use super::outbound_handshakes::RUNNING_MAX;
 use crate::lock;
 
-/// Time without progress after which a handshake may be evicted: longer than a round trip between any two hosts.
+/// Time without progress after which a handshake may be evicted: longer than a round trip between
+/// any two hosts.
 const STALL_TIME: Duration = Duration::from_secs(1);
 /// Number of handshakes from one address beyond which they may be evicted. Twice a host's own
 /// limit, since it starts new handshakes while the last messages of earlier ones are in flight.
@@ -117,7 +118,8 @@ impl HandshakeSlots {
 }
 
 impl SlotTable {
-    /// Returns the oldest handshake that is silent, has stalled, or comes from an address with too many.
+    /// Returns the oldest handshake that is silent, has stalled, or comes from an address with too
+    /// many.
     ///
     /// # Errors
     /// The time at which the oldest one will have stalled.

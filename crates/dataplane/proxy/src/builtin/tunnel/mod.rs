@@ -1,22 +1,26 @@
 //! Tunnels: TLS 1.3 between the proxies of two hosts, at their gossip ports.
 //!
-//! A connection carries one stream at a time and then waits for the next one, so a new client needs no handshake. With
-//! a connection of its own, a stream has the kernel's flow control and its detection of dead hosts, and a lost packet delays
-//! no other. Streams of HTTP/2 would share a connection. That saves processor time while many small requests to one host are
-//! in flight, and is slower for large bodies.
+//! A connection carries one stream at a time and then waits for the next one, so a new client needs
+//! no handshake. With a connection of its own, a stream has the kernel's flow control and its
+//! detection of dead hosts, and a lost packet delays no other. Streams of HTTP/2 would share a
+//! connection. That saves processor time while many small requests to one host are in flight, and
+//! is slower for large bodies.
 //!
-//! A stream begins with the client's [`StreamRequest`] and the server's [`StreamResponse`]. So the client learns
-//! of a rejection before it sends data, and can try another endpoint.
+//! A stream begins with the client's [`StreamRequest`] and the server's [`StreamResponse`]. So the
+//! client learns of a rejection before it sends data, and can try another endpoint.
 //!
-//! - [`tls_config`]: the handshake. [`peer_trust`]: trust in the other side. [`tls_channel`]: encryption and frames.
-//! - [`outbound`]: the client side. [`datagrams`]: UDP sessions in a stream. [`guests`]: machines that are no members.
-//! - The server side connects to instances as any listener does, so it is above this module: [`super::tunnel_server`].
+//! - [`tls_config`]: the handshake. [`peer_trust`]: trust in the other side. [`tls_channel`]:
+//!   encryption and frames.
+//! - [`outbound`]: the client side. [`datagrams`]: UDP sessions in a stream. [`guests`]: machines
+//!   that are no members.
+//! - The server side connects to instances as any listener does, so it is above this module:
+//!   [`super::tunnel_server`].
 //!
-//! No BPF sockmap leads to the instance. It would be a little faster for large bodies, but breaks the instance's `splice` and
-//! flow control.
+//! No BPF sockmap leads to the instance. It would be a little faster for large bodies, but breaks
+//! the instance's `splice` and flow control.
 //!
-//! For a request, both proxies together make 12 system calls. The kernel takes about 70 % of their time, most of it to
-//! deliver the packets that they send.
+//! For a request, both proxies together make 12 system calls. The kernel takes about 70 % of their
+//! time, most of it to deliver the packets that they send.
 
 pub(super) mod datagrams;
 #[cfg(any(test, feature = "fuzz"))]

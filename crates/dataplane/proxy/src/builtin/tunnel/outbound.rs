@@ -35,7 +35,8 @@ const IDLE_PER_HOST_MAX: usize = 512;
 const ATTEMPTS_MAX: usize = 3;
 /// Time for the server to end a stream that the client has closed.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Data that the server can pass on without waiting for the instance: the smallest send buffer of Linux.
+/// Data that the server can pass on without waiting for the instance: the smallest send buffer of
+/// Linux.
 const BUFFERED_BYTES_MAX: usize = 16 * 1024;
 /// Time after which unanswered data is checked for missing ACKs. Most responses arrive earlier, and
 /// so cost nothing.
@@ -49,7 +50,8 @@ const FAILURE_HOLD: Duration = Duration::from_secs(30);
 /// Number of idle outbound tunnel connections in this process.
 static IDLE_COUNT: AtomicUsize = AtomicUsize::new(0);
 
-/// Stream to an instance of another host. Dropping it ends the stream, and frees its connection for the next one.
+/// Stream to an instance of another host. Dropping it ends the stream, and frees its connection for
+/// the next one.
 #[derive(Debug)]
 pub(in crate::builtin) struct TunnelStream {
     channel: Arc<TlsChannel>,
@@ -77,8 +79,9 @@ struct IdleChannel {
 }
 
 impl Tunnels {
-    /// Opens a stream to the port with this `tag` on the host at `address`. Each round trip may take `step_timeout`, so a distant
-    /// host is as reachable as without a tunnel, and a dead one fails as soon.
+    /// Opens a stream to the port with this `tag` on the host at `address`. Each round trip may
+    /// take `step_timeout`, so a distant host is as reachable as without a tunnel, and a dead one
+    /// fails as soon.
     ///
     /// # Errors
     /// `ConnectionRefused` if the host refuses the stream; any other if there is no tunnel to it.
@@ -212,12 +215,13 @@ impl Tunnels {
         let mut rejection =
             io::Error::new(ErrorKind::PermissionDenied, "this host has no gossip key");
         for client in self.keyring().iter().flat_map(|keyring| keyring.clients()) {
-            // The first message is ready before the connection, so that the peer's agent need not wait for it.
+            // The first message is ready before the connection, so that the peer's agent need not
+            // wait for it.
             let client = client?;
             let tcp = match with_io_timeout(step_timeout, self.connect_tcp(address)).await {
                 Ok(tcp) => tcp,
-                // A local firewall also causes `PermissionDenied`. Callers take that kind for a rejected key,
-                // so report another one.
+                // A local firewall also causes `PermissionDenied`. Callers take that kind for a
+                // rejected key, so report another one.
                 Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                     return Err(io::Error::other(error));
                 }

@@ -1,7 +1,7 @@
 //! Queue of the handshakes with one host.
 //!
-//! A long queue is no sign of a dead host: a burst of clients takes many round trips. So a client waits for as long as
-//! the handshakes before it succeed.
+//! A long queue is no sign of a dead host: a burst of clients takes many round trips. So a client
+//! waits for as long as the handshakes before it succeed.
 
 use std::{
     io::{self, ErrorKind},

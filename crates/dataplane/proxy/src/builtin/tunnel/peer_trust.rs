@@ -120,7 +120,8 @@ impl Tunnels {
             Ok(true) => self.send_passes(&channel).await?,
             Ok(false) => {}
             Err(error) => {
-                // With unread data the close would be a reset, and the client would not learn that a retry is useless.
+                // With unread data the close would be a reset, and the client would not learn that
+                // a retry is useless.
                 let _ = channel.write(&[0]).await;
                 while let Ok(1..) = channel.read(&mut [0; 64]).await {}
                 return Err(error);
@@ -145,7 +146,8 @@ impl Tunnels {
     /// Reads and checks the peer's passes, if they are due. Returns whether they were.
     ///
     /// # Errors
-    /// `PermissionDenied` if the peer is not trusted, or refuses this host. Any other if the connection fails.
+    /// `PermissionDenied` if the peer is not trusted, or refuses this host. Any other if the
+    /// connection fails.
     pub(super) async fn check_passes(&self, channel: &TlsChannel) -> io::Result<bool> {
         let PeerIdentity::Unproven(host) = lock(&channel.peer).identity else {
             return Ok(false);
@@ -256,7 +258,8 @@ impl Tunnels {
         invalid.iter().for_each(|channel| channel.force_close());
     }
 
-    /// Makes a connection only to exchange passes. Returns the identity that the host at `address` has proved.
+    /// Makes a connection only to exchange passes. Returns the identity that the host at `address`
+    /// has proved.
     async fn probe_identity(&self, address: SocketAddr) -> io::Result<PeerIdentity> {
         let queue = HandshakeQueue::new();
         let channel = self.connect(address, &queue, PROOF_TIMEOUT).await?;

@@ -21,7 +21,8 @@ fn shared_pair(gossip_key: &str) -> KeyPair {
     KeyPair::new(&derive_key(gossip_key.as_bytes()))
 }
 
-/// Returns the identities that the client and the server see; `None` for a side whose handshake fails.
+/// Returns the identities that the client and the server see; `None` for a side whose handshake
+/// fails.
 async fn handshake(client: rustls::Connection, server: &Keyring) -> [Option<PeerIdentity>; 2] {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

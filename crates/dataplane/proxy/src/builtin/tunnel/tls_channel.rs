@@ -1,8 +1,8 @@
 //! TLS connection between two proxies, which carries one stream after the other.
 //!
-//! Its plain text consists of frames. Each begins with a big-endian number of four bytes: the length of the data that
-//! follows, or a [`Signal`]. A stream is over when both sides have sent [`Signal::End`]. A connection that closes earlier
-//! resets its stream.
+//! Its plain text consists of frames. Each begins with a big-endian number of four bytes: the
+//! length of the data that follows, or a [`Signal`]. A stream is over when both sides have sent
+//! [`Signal::End`]. A connection that closes earlier resets its stream.
 
 use std::{
     cell::RefCell,
@@ -49,7 +49,8 @@ enum Signal {
     End = 0,
     /// No further stream may follow, and the connection should not idle.
     Last = u32::MAX,
-    /// The client waits for the rest of a message: see [`crate::builtin::link::Socket::acknowledge`].
+    /// The client waits for the rest of a message: see
+    /// [`crate::builtin::link::Socket::acknowledge`].
     Acknowledge = u32::MAX - 1,
 }
 
@@ -66,7 +67,8 @@ pub(in crate::builtin) struct TlsChannel {
 /// The other side of a connection.
 #[derive(Debug, Clone)]
 pub(in crate::builtin) struct Peer {
-    /// Address at which its host accepts tunnels. The port of a client is 0 until its first request.
+    /// Address at which its host accepts tunnels. The port of a client is 0 until its first
+    /// request.
     pub(in crate::builtin) address: SocketAddr,
     /// Whether the peer is the side that accepted the connection.
     pub(super) is_server: bool,
@@ -91,7 +93,8 @@ pub(super) type Passes = Arc<Mutex<Vec<Pass>>>;
 #[derive(Debug)]
 struct ChannelState {
     tls: rustls::Connection,
-    /// Received bytes that are not decrypted yet; `None` if the TLS library has no plain text either.
+    /// Received bytes that are not decrypted yet; `None` if the TLS library has no plain text
+    /// either.
     unread: Option<Vec<u8>>,
     frames: FrameReader,
     has_sent_end: bool,
@@ -119,7 +122,8 @@ impl TlsChannel {
     /// not check that it is trusted.
     ///
     /// # Errors
-    /// `PermissionDenied` if TLS fails, mostly for lack of a common key. Any other if the connection fails.
+    /// `PermissionDenied` if TLS fails, mostly for lack of a common key. Any other if the
+    /// connection fails.
     pub(in crate::builtin) async fn establish(
         tcp: TcpStream,
         mut tls: rustls::Connection,
@@ -173,7 +177,8 @@ impl TlsChannel {
         &self.tcp
     }
 
-    /// Like [`Self::tcp`], for a caller that may change options, which the next stream must not inherit.
+    /// Like [`Self::tcp`], for a caller that may change options, which the next stream must not
+    /// inherit.
     pub(in crate::builtin) fn tcp_for_options(&self) -> &TcpStream {
         self.has_custom_options.store(true, Relaxed);
         &self.tcp
@@ -234,7 +239,8 @@ impl TlsChannel {
         Ok(Some(bytes))
     }
 
-    /// Takes data for the stream once all earlier data is sent. After an error, none of it was sent.
+    /// Takes data for the stream once all earlier data is sent. After an error, none of it was
+    /// sent.
     pub(in crate::builtin) fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         let mut state = lock(&self.state);
         if state.has_sent_end {
@@ -301,7 +307,8 @@ impl TlsChannel {
         lock(&self.state).frames.is_last = true;
     }
 
-    /// Allows no further stream, and tells the client. Only the task that uses the connection may call this.
+    /// Allows no further stream, and tells the client. Only the task that uses the connection may
+    /// call this.
     pub(in crate::builtin) fn announce_retirement(&self) {
         self.retire();
         // An error is ignored here, since the next read runs into it too.
@@ -317,7 +324,8 @@ impl TlsChannel {
         is_blocked(&self.try_read(&mut [0])) && !self.is_retired()
     }
 
-    /// Asks the other proxy to acknowledge the instance's data at once. One request is enough for a response.
+    /// Asks the other proxy to acknowledge the instance's data at once. One request is enough for a
+    /// response.
     pub(in crate::builtin) fn request_acknowledgement(&self) {
         let mut state = lock(&self.state);
         if std::mem::take(&mut state.may_request_acknowledgement) {
@@ -381,7 +389,8 @@ impl ChannelState {
         Ok(filled)
     }
 
-    /// Sends a signal, unless this side has ended the stream: the peer may have closed its socket by now.
+    /// Sends a signal, unless this side has ended the stream: the peer may have closed its socket
+    /// by now.
     fn signal(&mut self, signal: Signal, tcp: &TcpStream) -> io::Result<()> {
         match self.has_sent_end {
             true => Ok(()),
@@ -416,7 +425,8 @@ impl ChannelState {
 }
 
 impl FrameReader {
-    /// Decodes a header or data from `plain`. Returns the numbers of bytes consumed, and of those copied to `buffer`.
+    /// Decodes a header or data from `plain`. Returns the numbers of bytes consumed, and of those
+    /// copied to `buffer`.
     fn read(&mut self, plain: &[u8], buffer: &mut [u8]) -> (usize, usize) {
         if self.data_bytes > 0 {
             let count = self.data_bytes.min(plain.len()).min(buffer.len());

@@ -1,8 +1,11 @@
-//! TLS settings by which two proxies prove to each other who they are. The handshake selects one of two protocols:
+//! TLS settings by which two proxies prove to each other who they are. The handshake selects one of
+//! two protocols:
 //!
-//! - [`ALPN_HOST_KEY`]: each side proves its host key, and then shows its passes: see [`super::peer_trust`].
-//! - [`ALPN_SHARED_KEY`], if one side has no host key, as in version 0.3.0. Each gossip key yields one key pair, the same on all hosts.
-//!   The client asks for one by the server name, and both sides prove it.
+//! - [`ALPN_HOST_KEY`]: each side proves its host key, and then shows its passes: see
+//!   [`super::peer_trust`].
+//! - [`ALPN_SHARED_KEY`], if one side has no host key, as in version 0.3.0. Each gossip key yields
+//!   one key pair, the same on all hosts. The client asks for one by the server name, and both
+//!   sides prove it.
 //!
 //! A client chooses its key before it learns the protocol. So a server with a host key adds a hint
 //! to its certificate request to ask for the client's host key. Older clients ignore the hint.
@@ -82,8 +85,8 @@ impl Keyring {
         })
     }
 
-    /// Returns a new client for each key, in the order in which to try them: during a change, a peer without a host key
-    /// may lack the first.
+    /// Returns a new client for each key, in the order in which to try them: during a change, a
+    /// peer without a host key may lack the first.
     pub(super) fn clients(&self) -> impl Iterator<Item = io::Result<rustls::Connection>> {
         self.clients.iter().map(|(name, config)| {
             let client = ClientConnection::new(config.clone(), name.clone());
@@ -156,7 +159,8 @@ impl ResolvesClientCert for ClientPairs {
 
 #[cfg(test)]
 impl Keyring {
-    /// Returns a client that asks for the first key of `self`, and presents the public key of `presented`, but signs with `own`.
+    /// Returns a client that asks for the first key of `self`, and presents the public key of
+    /// `presented`, but signs with `own`.
     pub(super) fn impostor(&self, own: &KeyPair, presented: &KeyPair) -> rustls::Connection {
         use rustls::client::AlwaysResolvesClientRawPublicKeys;
         let (name, config) = self.clients[0].clone();

@@ -1,4 +1,5 @@
-//! Server side of UDP sessions in a stream. [`crate::builtin::tunnel::datagrams`] has the messages and the client side.
+//! Server side of UDP sessions in a stream. [`crate::builtin::tunnel::datagrams`] has the messages
+//! and the client side.
 
 use std::{
     collections::HashMap,
@@ -30,8 +31,9 @@ struct InstanceSocket {
     seat: SessionSlot,
 }
 
-/// Server side: gives each session of a stream a socket to the instance, until the client ends the stream. The client does
-/// not learn of an eviction: the next datagram of that session gets a new socket.
+/// Server side: gives each session of a stream a socket to the instance, until the client ends the
+/// stream. The client does not learn of an eviction: the next datagram of that session gets a new
+/// socket.
 pub(super) async fn serve(
     channel: &TlsChannel,
     tag: u64,

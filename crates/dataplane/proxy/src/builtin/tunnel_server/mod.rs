@@ -229,7 +229,8 @@ async fn refuse(
     channel.write(&[verdict as u8]).await
 }
 
-/// Relays a stream until both sides have closed their half. Any other end resets the connection to the instance.
+/// Relays a stream until both sides have closed their half. Any other end resets the connection to
+/// the instance.
 async fn relay(
     channel: &TlsChannel,
     link: &Link,
@@ -256,7 +257,8 @@ async fn relay(
     ));
     poll_fn(|cx| {
         let copied = copying.as_mut().poll(cx);
-        // The client waits for the rest of a message, which the instance may hold back: see `Socket::acknowledge`.
+        // The client waits for the rest of a message, which the instance may hold back: see
+        // `Socket::acknowledge`.
         let is_requested = channel.take_acknowledgement_request();
         if is_requested {
             instance.acknowledge();

@@ -1,10 +1,10 @@
 //! The HTTP/1.1 connection pool: idle connections to endpoints, stored as sockets alone.
 //!
-//! A connection serves one request at a time, so all clients share the pool. HTTP/2 connections carry many requests
-//! at a time and belong to one client; their pool is [`super::h2_pool`].
+//! A connection serves one request at a time, so all clients share the pool. HTTP/2 connections
+//! carry many requests at a time and belong to one client; their pool is [`super::h2_pool`].
 //!
-//! A request that is not repeatable reuses only connections idle for less than 0.1 s, or half of the instance's
-//! `Keep-Alive: timeout`.
+//! A request that is not repeatable reuses only connections idle for less than 0.1 s, or half of
+//! the instance's `Keep-Alive: timeout`.
 
 use std::{
     sync::{Arc, Mutex},
@@ -19,8 +19,8 @@ use crate::{
 
 /// Maximum number of idle connections to one endpoint.
 const IDLE_MAX: usize = 1024;
-/// Maximum idle time of a connection. Endpoints close idle connections themselves, many after 60 s; the pool should
-/// close them earlier.
+/// Maximum idle time of a connection. Endpoints close idle connections themselves, many after 60 s;
+/// the pool should close them earlier.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 /// Maximum idle time of a connection that is used for a non-retryable request, which must not race
 /// with the server closing it. No server closes a connection this soon.
@@ -141,7 +141,8 @@ impl H1Pool {
         }
     }
 
-    /// Closes all connections, except those that a client has authenticated: it would have to log in again.
+    /// Closes all connections, except those that a client has authenticated: it would have to log
+    /// in again.
     pub(in crate::builtin) fn clear(&self) {
         self.close(|link| link.login.is_none());
     }

@@ -1,6 +1,7 @@
-//! The HTTP/2 connection pool for endpoints, without TLS. Connections are shared by the requests of one client, not
-//! between clients: a broken connection affects one client only, as without a proxy. After its client has
-//! disconnected, a connection is available to the next one for a moment.
+//! The HTTP/2 connection pool for endpoints, without TLS. Connections are shared by the requests of
+//! one client, not between clients: a broken connection affects one client only, as without a
+//! proxy. After its client has disconnected, a connection is available to the next one for a
+//! moment.
 
 use std::{
     sync::{
@@ -41,8 +42,8 @@ pub(in crate::builtin) struct ConnectionOwner {
 pub(in crate::builtin) type H1Permit = Either<OwnedMutexGuard<()>, [OwnedSemaphorePermit; 2]>;
 
 impl ConnectionOwner {
-    /// Waits until a request of the client may use an HTTP/1.1 connection. The client's own permit serves its requests
-    /// one after the other even if no further permit is free.
+    /// Waits until a request of the client may use an HTTP/1.1 connection. The client's own permit
+    /// serves its requests one after the other even if no further permit is free.
     pub(in crate::builtin) async fn acquire_h1(&self, capacity: &ClientCapacity) -> H1Permit {
         tokio::select! {
             biased;

@@ -26,7 +26,8 @@ use super::{
 };
 use crate::{calls::InstanceName, lock, lost_host_signs::is_host_silent};
 
-/// Latencies below this are treated as equal: a single response that a busy machine delays must not move traffic.
+/// Latencies below this are treated as equal: a single response that a busy machine delays must not
+/// move traffic.
 const LATENCY_FLOOR_MICROS: u64 = 20_000;
 /// One sample moves the average by an eighth of its distance.
 const LATENCY_WEIGHT: u64 = 8;
@@ -37,7 +38,8 @@ const LATENCY_HALF_LIFE: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(super) struct Upstream {
     pub(super) destination: Destination,
-    /// Open connections in tcp mode, otherwise requests in flight; including those that are still connecting.
+    /// Open connections in tcp mode, otherwise requests in flight; including those that are still
+    /// connecting.
     pub(super) open: AtomicU64,
     pub(super) total: AtomicU64,
     pub(super) failures: AtomicU64,
@@ -103,8 +105,8 @@ impl Upstream {
         }
     }
 
-    /// Returns whether the host neither accepts nor refuses a connection within `limit`. Concurrent callers share the
-    /// result.
+    /// Returns whether the host neither accepts nor refuses a connection within `limit`. Concurrent
+    /// callers share the result.
     pub(super) async fn is_host_silent(&self, limit: Duration) -> bool {
         let requested = Instant::now();
         let mut host = self.host_probe.lock().await;
@@ -118,8 +120,8 @@ impl Upstream {
         is_silent
     }
 
-    /// Stops requests to the endpoint: closes idle connections; those in use end with their request, or with the
-    /// endpoint's host.
+    /// Stops requests to the endpoint: closes idle connections; those in use end with their
+    /// request, or with the endpoint's host.
     pub(super) fn retire(&self) {
         self.retired.cancel();
         self.h1_pool.clear_all();
@@ -181,16 +183,18 @@ impl Upstream {
         self.latency.record(after, now);
     }
 
-    /// Expected duration of the next request, for comparison with an endpoint of another weight: the latency,
-    /// multiplied by the number of requests in flight and this one. The weight is relative to the heaviest endpoint.
+    /// Expected duration of the next request, for comparison with an endpoint of another weight:
+    /// the latency, multiplied by the number of requests in flight and this one. The weight is
+    /// relative to the heaviest endpoint.
     pub(super) fn cost(&self, relative_weight: f64, now: Instant) -> f64 {
         let waiting = self.open.load(Relaxed) as f64 / relative_weight;
         (waiting + 1.0) * self.latency.micros(now) as f64
     }
 }
 
-/// Completes when the endpoint has left the routes and its host does not acknowledge the data of this connection.
-/// While the connection is idle, [`super::socket_options::KEEPALIVE_SHORT`] detects a lost host.
+/// Completes when the endpoint has left the routes and its host does not acknowledge the data of
+/// this connection. While the connection is idle, [`super::socket_options::KEEPALIVE_SHORT`]
+/// detects a lost host.
 #[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
 pub(super) async fn wait_for_host_loss(stream: &TcpStream, upstream: &Upstream) {
     upstream.retired.cancelled().await;
@@ -223,7 +227,8 @@ impl Latency {
         }
     }
 
-    /// Adds a sample. Concurrent samples may overwrite each other, which does not matter to an average.
+    /// Adds a sample. Concurrent samples may overwrite each other, which does not matter to an
+    /// average.
     fn record(&self, sample: Duration, now: Instant) {
         let sample = u64::try_from(sample.as_micros()).unwrap_or(u64::MAX);
         let average = self.micros.load(Relaxed);

@@ -73,8 +73,8 @@ pub struct StandInStatus {
     pub ports: Vec<(PortKey, PortStatus)>,
 }
 
-/// Status of the tunnels of one proxy. A stream is a connection of another host's client to an instance of this host, or
-/// all its UDP sessions with one.
+/// Status of the tunnels of one proxy. A stream is a connection of another host's client to an
+/// instance of this host, or all its UDP sessions with one.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TunnelStatus {
@@ -323,8 +323,8 @@ pub struct RequestStatus {
     pub by_class: [u64; 5],
     /// Requests that were sent, at least in part, and got no response.
     pub failed: u64,
-    /// Histogram of the time from the selection of the endpoint to the response head: one count for each of
-    /// [`BUCKET_BOUNDS_MICROS`] and one for all longer times; not cumulative.
+    /// Histogram of the time from the selection of the endpoint to the response head: one count for
+    /// each of [`BUCKET_BOUNDS_MICROS`] and one for all longer times; not cumulative.
     pub buckets: [u64; BUCKET_BOUNDS_MICROS.len() + 1],
     /// Sum of these times, in microseconds.
     pub sum_micros: u64,

@@ -31,7 +31,8 @@ enum ForwardingOutcome {
 }
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
-    /// Runs the replacement of a service by way of temporary containers. Placeholders must occupy the lower addresses meanwhile.
+    /// Runs the replacement of a service by way of temporary containers. Placeholders must occupy
+    /// the lower addresses meanwhile.
     pub(super) async fn forwarding_addresses(
         &self,
         name: &str,

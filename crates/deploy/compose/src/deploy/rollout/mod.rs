@@ -2,10 +2,10 @@
 //!
 //! Each step is one `task`, or one per service that it replaces. `replacement` and `job` contain
 //! the sequences of actions. Only `rollback` retires and restores old containers. `health` and
-//! `traffic_watch` check new containers, `addresses` gives them the old IP addresses, and `forwarding`
-//! keeps their temporary addresses working. `routing` makes the requests to the agent. `verify`
-//! rechecks services that already passed, and `newcomers` checks those that move here from other
-//! hosts.
+//! `traffic_watch` check new containers, `addresses` gives them the old IP addresses, and
+//! `forwarding` keeps their temporary addresses working. `routing` makes the requests to the agent.
+//! `verify` rechecks services that already passed, and `newcomers` checks those that move here from
+//! other hosts.
 
 mod addresses;
 mod forwarding;
@@ -86,7 +86,8 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
         Err(task.report_failure(error).await)
     }
 
-    /// Each replacement succeeds or is rolled back by itself. The first failure is returned, and the others are shown.
+    /// Each replacement succeeds or is rolled back by itself. The first failure is returned, and
+    /// the others are shown.
     async fn replace_all(&self, replacements: &[Replacement<'_>]) -> Result<(), Error> {
         let replace = async |(number, replacement)| {
             let task = Task::new(self, number);

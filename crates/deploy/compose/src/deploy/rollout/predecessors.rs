@@ -69,8 +69,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                         .unfinished
                         .entry((*name).to_owned())
                         .or_default();
-                    // The deploy may fail on another host before it checks this service. The agent corrects the
-                    // record as soon as the container listens.
+                    // The deploy may fail on another host before it checks this service. The agent
+                    // corrects the record as soon as the container listens.
                     if self.release.plan.project.may_be_worker(name) {
                         self.record().ports.entry((*name).to_owned()).or_default();
                     }
@@ -99,8 +99,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.store_record().await
     }
 
-    /// Records the services that a failed run has started for the first time, and that listen nowhere. The agent would otherwise
-    /// check a worker at the ports of its image, and report it as down.
+    /// Records the services that a failed run has started for the first time, and that listen
+    /// nowhere. The agent would otherwise check a worker at the ports of its image, and report it
+    /// as down.
     pub(super) async fn record_portless_starts(&self) {
         let unfinished = Vec::from_iter(self.record().unfinished.keys().cloned());
         for name in unfinished {

@@ -118,7 +118,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(new)
     }
 
-    /// Starts the containers of the release, and lets calls reach them once they have stayed healthy.
+    /// Starts the containers of the release, and lets calls reach them once they have stayed
+    /// healthy.
     async fn launch(
         &self,
         services: &[&str],
@@ -160,7 +161,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(new)
     }
 
-    /// Starts the permanent containers, which get the addresses of the old ones. If they fail, the temporary ones stay.
+    /// Starts the permanent containers, which get the addresses of the old ones. If they fail, the
+    /// temporary ones stay.
     async fn reclaim_addresses(&self, name: &str) -> Result<(), Error> {
         self.begin_finishing();
         let containers = self.engine.containers(name).await?;

@@ -347,7 +347,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 .any(|other| other.hostname != *host && other.is_alive())
     }
 
-    /// Whether an instance can take the calls of one on this host. A copy of data on another host cannot.
+    /// Whether an instance can take the calls of one on this host. A copy of data on another host
+    /// cannot.
     fn can_take_over(&self, instance: &Instance) -> bool {
         let is_here = instance.hostname == self.release.plan.cluster.hostname;
         let is_stateful = instance.project.as_ref().is_some_and(|part| part.data);

@@ -119,7 +119,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             for container in of_service {
                 let own = sum_calls(new.iter().filter(|one| one.id == container.id).map(count));
                 tally.total += own.total;
-                // A version may fail on one host alone, and under light traffic only all hosts together have enough calls.
+                // A version may fail on one host alone, and under light traffic only all hosts
+                // together have enough calls.
                 for calls in [own, sum_calls(new.iter().map(count))] {
                     match ErrorRateVerdict::from_calls(calls) {
                         ErrorRateVerdict::Failing => {

@@ -36,7 +36,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         .await;
     }
 
-    /// How a service ran before this deploy. Without the agent's record, a predecessor counts as steady.
+    /// How a service ran before this deploy. Without the agent's record, a predecessor counts as
+    /// steady.
     pub(super) async fn baseline(&self, service: &str) -> Baseline {
         let mut statuses = Vec::new();
         if self.rollout.is_tracked {
@@ -115,7 +116,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(())
     }
 
-    /// Names the other failed services in the error of a run, and shows their logs. For a stage, `sidecar up` does that.
+    /// Names the other failed services in the error of a run, and shows their logs. For a stage,
+    /// `sidecar up` does that.
     pub(super) async fn report_failure(&self, mut error: Error) -> Error {
         if !self.rollout.is_tracked {
             return error;

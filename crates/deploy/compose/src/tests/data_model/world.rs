@@ -251,7 +251,8 @@ impl ClusterModel {
         has_passed
     }
 
-    /// Copies the data mount that the old host reports. A move neither replaces files, nor chooses between two sources.
+    /// Copies the data mount that the old host reports. A move neither replaces files, nor chooses
+    /// between two sources.
     fn move_data(&mut self, old: &Plan<'_>, target: usize) -> bool {
         let mut records = current_records(old, self.name);
         records.retain(|record| record.path == "/data");

@@ -62,7 +62,8 @@ pub(super) struct FakeState {
     pub(super) forwarders: BTreeMap<IpAddr, Vec<IpAddr>>,
     /// The last change of the mounted files of each service.
     pub(super) files: BTreeMap<String, DeployPhase>,
-    /// Makes the deploy a stage, during which the new containers of another host exit after so many calls.
+    /// Makes the deploy a stage, during which the new containers of another host exit after so many
+    /// calls.
     pub(super) peer_fails_at: Option<usize>,
     with_pid_file: BTreeSet<String>,
     /// The traffic holds by service: the exempt container IDs, and the expiry time.

@@ -46,7 +46,8 @@ impl PortCluster {
         world
     }
 
-    /// `shop` on the first host owns the port. `wiki` on the second is healthy and has the older container.
+    /// `shop` on the first host owns the port. `wiki` on the second is healthy and has the older
+    /// container.
     fn contested(clock_errors: &[i64], seed: u64) -> Self {
         let mut world = Self::new(clock_errors, seed);
         world.start(0, "shop-1", 100, Status::Alive);
@@ -95,7 +96,8 @@ impl PortCluster {
         self.run(1);
     }
 
-    /// Restarts agents together. They report their containers in the given order of hosts, and check them a little later.
+    /// Restarts agents together. They report their containers in the given order of hosts, and
+    /// check them a little later.
     fn restart(&mut self, hosts: &[usize], says_farewell: bool, keeps_files: bool) {
         for &host in hosts.iter().filter(|_| says_farewell) {
             self.lab.command(host, ClusterMachine::deregister_all);

@@ -126,7 +126,8 @@ fn announced_move_is_accepted() {
 
 #[test]
 fn former_own_address_is_replaced() {
-    // The host has crashed and restarted at another address; or the old address still belongs to this host.
+    // The host has crashed and restarted at another address; or the old address still belongs to
+    // this host.
     for is_own_address in [false, true] {
         let mut bench = TestNode::quiet();
         bench.announce(alive(3, 1));

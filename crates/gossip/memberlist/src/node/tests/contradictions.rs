@@ -85,7 +85,8 @@ fn direct_accusations_per_table_are_limited() {
 
 /// `us` with `n21` alive, and `n2` to `n20` dead for the time `since`.
 fn with_dead_members(since: Duration) -> TestNode {
-    // Probing is off, so that no dead member is reaped meanwhile. In large clusters reaping takes hours.
+    // Probing is off, so that no dead member is reaped meanwhile. In large clusters reaping takes
+    // hours.
     let mut bench = node_with_probe_interval(21, Duration::ZERO);
     for id in 2..=20 {
         bench.receive(&dead(&format!("n{id}"), 5, "n21"));

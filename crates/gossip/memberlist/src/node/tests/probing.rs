@@ -411,7 +411,8 @@ fn pause_delays_suspicions_and_accuses_no_member() {
     let mut bench = probing(3);
     bench.receive(&suspect("n2", 1, "a"));
     bench.next_ping();
-    // The process is stopped for twenty seconds, with a round in flight and a suspicion of five seconds.
+    // The process is stopped for twenty seconds, with a round in flight and a suspicion of five
+    // seconds.
     bench.now += SECOND * 20;
     bench.node.handle_timeout(bench.now);
     assert_eq!(bench.state("n2"), Some((NodeState::Suspect, 1)));

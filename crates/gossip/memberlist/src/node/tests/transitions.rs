@@ -54,7 +54,8 @@ fn transitions_by_state_message_and_incarnation() {
         (A, Claim::Leave, 4, (A, 5), "", false),
         (A, Claim::Leave, 5, (L, 5), "left", true),
         (A, Claim::Leave, 6, (L, 6), "left", true),
-        // The node answers an announcement that loses against an accusation by repeating the accusation.
+        // The node answers an announcement that loses against an accusation by repeating the
+        // accusation.
         (S, Claim::Alive, 4, (S, 5), "", false),
         (S, Claim::Alive, 5, (S, 5), "", false),
         (S, Claim::Alive, 6, (A, 6), "", true),

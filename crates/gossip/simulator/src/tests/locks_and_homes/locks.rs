@@ -249,7 +249,8 @@ impl LockSimulation {
         }
     }
 
-    /// Sometimes lets a running job last longer than a lock without renewals. Returns its host, as the place for a fault.
+    /// Sometimes lets a running job last longer than a lock without renewals. Returns its host, as
+    /// the place for a fault.
     pub(super) fn prolong_some_job(&mut self) -> Option<HostId> {
         let job = (*pick(&mut self.rng, &[Some(0), Some(1), None, None]))?;
         let runs_job = |id: &HostId| {
@@ -316,7 +317,8 @@ impl LockSimulation {
         }
     }
 
-    /// Fails if another host has the lock that this one has just got, unless the manual names the case.
+    /// Fails if another host has the lock that this one has just got, unless the manual names the
+    /// case.
     fn check_overlaps(&mut self, id: HostId, job: usize) {
         let ((name, data), now) = (JOBS[job], self.now());
         let has_ended = |grant: &Grant| grant.was_cut_off && grant.at + LOCK_LASTS <= now;

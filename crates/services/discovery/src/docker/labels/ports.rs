@@ -5,11 +5,12 @@
 //! port number may belong to another container in the other family. A binding without an address
 //! (Podman) covers both families.
 //!
-//! A port that has a ServicePort and is not published is private: it has the container's own address and number.
-//! One that is published only at a loopback address is announced twice: as it is, and as a private port for tunnels.
-//! In a project, each port is also announced as a named one.
+//! A port that has a ServicePort and is not published is private: it has the container's own
+//! address and number. One that is published only at a loopback address is announced twice: as it
+//! is, and as a private port for tunnels. In a project, each port is also announced as a named one.
 //!
-//! If a container has several networks, the agent prefers a bridge, then IPv4, then the first by name.
+//! If a container has several networks, the agent prefers a bridge, then IPv4, then the first by
+//! name.
 
 use std::{
     collections::BTreeSet,
@@ -110,7 +111,8 @@ pub(in crate::docker) fn with_unlisted_ports(
     )
 }
 
-/// Whether a `ServicePort_` label names a port that is not published, or the container has named ports.
+/// Whether a `ServicePort_` label names a port that is not published, or the container has named
+/// ports.
 pub(in crate::docker) fn may_have_private_ports(container: &Container) -> bool {
     let labels = container.labels();
     let mut ports =
@@ -118,7 +120,8 @@ pub(in crate::docker) fn may_have_private_ports(container: &Container) -> bool {
     ports.any(|port| is_unpublished(container, port)) || project::has_named_ports(container)
 }
 
-/// The labelled ports that are published only for the other address family, and for which no `-p` option is sure to help.
+/// The labelled ports that are published only for the other address family, and for which no `-p`
+/// option is sure to help.
 ///
 /// Docker ignores `-p` for an IP family in which the container has no address, except for IPv6 with
 /// the userland proxy. Since Docker 27, it also ignores `-p` if the network's gateway mode is
@@ -149,7 +152,8 @@ pub(in crate::docker) fn unpublishable_ports(
 }
 
 impl Ports {
-    /// Adds the [`private_ports`]. A container that has crashed has no address, and gets the unspecified one.
+    /// Adds the [`private_ports`]. A container that has crashed has no address, and gets the
+    /// unspecified one.
     pub(super) fn add_private(&mut self, container: &Container, context: MappingContext<'_>) {
         let ip = context.private_ip.or_else(|| container.addresses().next());
         let ip = ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));

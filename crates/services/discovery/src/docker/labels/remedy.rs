@@ -166,7 +166,8 @@ fn protocol_suffix(listed: &PublishedPort) -> &'static str {
     if listed.kind() == "udp" { "/udp" } else { "" }
 }
 
-/// TCP ports of the container without a `ServicePort_` label, published ones before others, in order.
+/// TCP ports of the container without a `ServicePort_` label, published ones before others, in
+/// order.
 pub(super) fn unlabelled_ports(container: &Container) -> Vec<u16> {
     let is_open = |port: &&PublishedPort| {
         let label = format!("{SERVICE_PORT}{}", port.private());

@@ -13,7 +13,8 @@ use super::{
 use crate::{Diagnostic, docker::Naming};
 
 const NAME: &str = "ServiceName";
-/// Registrator's variables are `SERVICE_NAME`, `SERVICE_80_NAME`, `SERVICE_TAGS`, `SERVICE_CHECK_HTTP` and so on.
+/// Registrator's variables are `SERVICE_NAME`, `SERVICE_80_NAME`, `SERVICE_TAGS`,
+/// `SERVICE_CHECK_HTTP` and so on.
 const REGISTRATOR: &str = "SERVICE_";
 const REGISTRATOR_NAME: &str = "SERVICE_NAME";
 const REGISTRATOR_TAGS: &str = "SERVICE_TAGS";

@@ -153,7 +153,8 @@ async fn respond(mut stream: UnixStream, state: &EngineState) {
         let head = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
         stream.write_all(head.as_bytes()).await.unwrap();
         if !path.contains("daemon") {
-            // Only the watcher asks for these events. No test creates containers, so another stream is open and silent.
+            // Only the watcher asks for these events. No test creates containers, so another stream
+            // is open and silent.
             tokio::spawn(async move { stream.read_u8().await });
         } else {
             state.streams_tx.send(stream).await.unwrap();
@@ -287,7 +288,8 @@ impl Session {
         }
     }
 
-    /// Sends an event and waits until the source has refreshed its container, with this number of requests.
+    /// Sends an event and waits until the source has refreshed its container, with this number of
+    /// requests.
     pub(super) async fn send_and_wait(&mut self, event: &str, requests: usize) {
         let mut answers_rx = self.engine.answers_tx.subscribe();
         let (_, before) = *answers_rx.borrow();
@@ -387,7 +389,8 @@ impl Source {
         }
     }
 
-    /// Waits for a complete listing. Skips deletions before it, since the end of a container is reported at once.
+    /// Waits for a complete listing. Skips deletions before it, since the end of a container is
+    /// reported at once.
     pub(super) async fn listing(&mut self) -> Vec<String> {
         let mut first = self.next().await;
         while first.starts_with("delete ") {

@@ -1,5 +1,5 @@
-//! Determines the address ownership ([`AddressOwnership`]) of containers with private ports. The proxy
-//! uses it to tell a container from a later one that reuses its IP.
+//! Determines the address ownership ([`AddressOwnership`]) of containers with private ports. The
+//! proxy uses it to tell a container from a later one that reuses its IP.
 
 use std::collections::BTreeMap;
 

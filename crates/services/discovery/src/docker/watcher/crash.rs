@@ -1,4 +1,5 @@
-//! Containers that have crashed: announced with their last known ports until they start again or are removed.
+//! Containers that have crashed: announced with their last known ports until they start again or
+//! are removed.
 //!
 //! A container has crashed if it exited with an error without having received a stop signal.
 //! Docker's events report signals. With Podman, or if the exit was not observed, only the exit code
@@ -23,7 +24,8 @@ use super::{
 };
 use crate::{Crash, Instance, SourceEvent};
 
-/// Time for which the crash of a container with `--rm` is announced, and the maximum number of such crashes.
+/// Time for which the crash of a container with `--rm` is announced, and the maximum number of such
+/// crashes.
 const REMOVED_CRASH_TTL: Duration = Duration::from_secs(3600);
 const REMOVED_CRASHES_MAX: usize = 256;
 
@@ -193,7 +195,8 @@ impl DockerWatcher {
         Some(described.state.exit_code)
     }
 
-    /// The instance to announce for a listed container that does not run; `None` if it has not crashed.
+    /// The instance to announce for a listed container that does not run; `None` if it has not
+    /// crashed.
     pub(super) async fn find_crash(&mut self, container: &Container) -> Option<Instance> {
         let id = short_id(&container.id);
         if self.is_stopped(id) {
@@ -248,7 +251,8 @@ fn kept_until(instance: &Instance) -> Option<Instant> {
     instance.crash.as_ref()?.kept_until
 }
 
-/// Whether the crash of a removed container has expired, or its service runs again; `None` for any other instance.
+/// Whether the crash of a removed container has expired, or its service runs again; `None` for any
+/// other instance.
 fn is_outdated<'a>(
     instance: &Instance,
     mut others: impl Iterator<Item = &'a Instance>,

@@ -11,7 +11,8 @@
 //!
 //! The reachability test runs every 3 s.
 //!
-//! A container without a unique address, as with pasta or slirp4netns, is listed with a placeholder from 240.0.0.0/4.
+//! A container without a unique address, as with pasta or slirp4netns, is listed with a placeholder
+//! from 240.0.0.0/4.
 
 mod reachability;
 

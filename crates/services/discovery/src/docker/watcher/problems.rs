@@ -1,7 +1,8 @@
 //! Reports container problems: invalid labels (with a command that fixes them), crashes, restart
 //! loops, and projects that share a service.
 //!
-//! A restart loop raises one warning on its host, which clears once the container has run for 60 to 90 s.
+//! A restart loop raises one warning on its host, which clears once the container has run for 60 to
+//! 90 s.
 
 use std::{
     net::IpAddr,
@@ -210,8 +211,8 @@ impl DockerWatcher {
         self.exits.set(problems);
     }
 
-    /// Publishes the problems of services whose running containers belong to several projects, and the services that
-    /// may be second copies of those of a project on several hosts.
+    /// Publishes the problems of services whose running containers belong to several projects, and
+    /// the services that may be second copies of those of a project on several hosts.
     pub(super) fn publish_projects(&mut self) {
         let instances = self.announced.values();
         let containers = instances

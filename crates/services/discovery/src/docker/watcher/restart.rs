@@ -99,7 +99,8 @@ impl DockerWatcher {
             return Ok(());
         }
         match self.client.ping(STARTING_AFTER).await {
-            // With socket activation, a request also waits while the old engine still stops its containers.
+            // With socket activation, a request also waits while the old engine still stops its
+            // containers.
             Err(EngineError::Timeout(_))
                 if !self
                     .announced

@@ -1,8 +1,8 @@
 //! The watcher's per-container state. Pure.
 //!
-//! The state is updated as a whole when its container has [started](TrackedContainer::on_start), has
-//! [exited](TrackedContainer::on_exit) or is [listed](TrackedContainer::apply_listing). It is dropped when a listing no longer
-//! has the container.
+//! The state is updated as a whole when its container has [started](TrackedContainer::on_start),
+//! has [exited](TrackedContainer::on_exit) or is [listed](TrackedContainer::apply_listing). It is
+//! dropped when a listing no longer has the container.
 //!
 //! Docker sends an exit event before its listings reflect the exit, and listings never show a stop
 //! signal. So an event overrides the listing for a limited time. A container that was withdrawn but

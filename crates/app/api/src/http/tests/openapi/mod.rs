@@ -1,5 +1,6 @@
-//! Generates `openapi.json` from the types of `crate::schema`, the table in `paths`, and `frame.json`, which has what no
-//! type describes, such as the documents of Go Sidecar. `UPDATE_EXPECT=1 cargo test -p api openapi` writes the file.
+//! Generates `openapi.json` from the types of `crate::schema`, the table in `paths`, and
+//! `frame.json`, which has what no type describes, such as the documents of Go Sidecar.
+//! `UPDATE_EXPECT=1 cargo test -p api openapi` writes the file.
 
 mod paths;
 

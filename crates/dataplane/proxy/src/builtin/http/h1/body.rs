@@ -109,7 +109,8 @@ impl BodyRelay {
         Poll::Ready(self.advance(from.buffer, out).map_err(io::Error::other))
     }
 
-    /// Relays the body to its end, after the bytes in `out`, which is empty then. Calls `on_sent` with the length of each part.
+    /// Relays the body to its end, after the bytes in `out`, which is empty then. Calls `on_sent`
+    /// with the length of each part.
     ///
     /// # Errors
     /// When reading or writing the body fails.
@@ -157,7 +158,8 @@ impl BodyRelay {
         while !self.is_finished() {
             poll_fn(|cx| self.poll_advance(cx, from, &mut out)).await?;
             out.clear();
-            // A fast sender is always ready: yield to the timeout and to the thread's other connections.
+            // A fast sender is always ready: yield to the timeout and to the thread's other
+            // connections.
             coop::consume_budget().await;
         }
         Ok(())

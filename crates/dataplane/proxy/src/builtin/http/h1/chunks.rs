@@ -1,15 +1,16 @@
 //! Chunked bodies in transit: parsed strictly and encoded again. Pure.
 //!
-//! Sizes and line ends are validated and written in canonical form, and extensions are dropped. Trailers are parsed
-//! as fields, and only those that cannot change the meaning of the message are written. So the next reader finds the
-//! end of the body at the same place. RFC 9112 section 7.1.
+//! Sizes and line ends are validated and written in canonical form, and extensions are dropped.
+//! Trailers are parsed as fields, and only those that cannot change the meaning of the message are
+//! written. So the next reader finds the end of the body at the same place. RFC 9112 section 7.1.
 
 use std::io::Write as _;
 
 use super::folding::unfold;
 use crate::builtin::http::header_fields::Field;
 
-/// Maximum total length of all chunk extensions of a body, and maximum length of its trailers, in bytes.
+/// Maximum total length of all chunk extensions of a body, and maximum length of its trailers, in
+/// bytes.
 const EXTENSIONS_MAX: usize = 16 * 1024;
 const TRAILERS_MAX: usize = 16 * 1024;
 /// Maximum number of trailer fields.
@@ -113,8 +114,8 @@ impl ChunkedDecoder {
         self.trailers
     }
 
-    /// Consumes the input that belongs to the body, and writes it to `out`. Returns the number of consumed bytes:
-    /// all, unless the body ends earlier.
+    /// Consumes the input that belongs to the body, and writes it to `out`. Returns the number of
+    /// consumed bytes: all, unless the body ends earlier.
     ///
     /// # Errors
     /// When the input is not a chunked body. The output until then is the beginning of a valid one.
@@ -279,8 +280,8 @@ pub(super) fn parse_trailers(trailers: &[u8]) -> Vec<httparse::Header<'_>> {
     }
 }
 
-/// Returns whether a field is allowed in trailers: none that controls the interpretation, routing or authentication of
-/// the message (RFC 9110, 6.5.1).
+/// Returns whether a field is allowed in trailers: none that controls the interpretation, routing
+/// or authentication of the message (RFC 9110, 6.5.1).
 fn is_allowed_trailer(name: &str) -> bool {
     const ALSO_FORBIDDEN: [&str; 6] = [
         "cache-control",

@@ -1,4 +1,5 @@
-//! The client's side of an exchange over HTTP/1.1. Its requests go to endpoints in the same version.
+//! The client's side of an exchange over HTTP/1.1. Its requests go to endpoints in the same
+//! version.
 //!
 //! A request and a response that each arrive at once take the fast path; all other work is boxed.
 
@@ -42,8 +43,9 @@ use crate::builtin::{
     upstream::{h1_pool::ConnectionAuth, wait_for_host_loss},
 };
 
-/// Delay before the end of the client's half of the connection is forwarded to the endpoint. A client that has merely
-/// finished sending still gets responses that arrive soon, even from endpoints that would abort their work.
+/// Delay before the end of the client's half of the connection is forwarded to the endpoint. A
+/// client that has merely finished sending still gets responses that arrive soon, even from
+/// endpoints that would abort their work.
 const EOF_FORWARD_DELAY: Duration = Duration::from_millis(500);
 
 impl ClientConnection<'_> {
@@ -116,7 +118,8 @@ struct H1Request<'a> {
     rest: RequestRest<'a>,
 }
 
-/// Input that follows the beginning of a request: the rest of its body, and the end of the connection.
+/// Input that follows the beginning of a request: the rest of its body, and the end of the
+/// connection.
 struct RequestRest<'a> {
     from: Reader<'a>,
     body: BodyRelay,
@@ -152,7 +155,8 @@ impl<'a> ClientSide for H1Client<'a> {
         let receiving = self.receive(&mut link, request, &progress, exchange, attempt);
         let response = match receiving.await {
             Ok(Some(response)) => response,
-            // The response broke off after its head, so no retry is possible. `next` is still a reset.
+            // The response broke off after its head, so no retry is possible. `next` is still a
+            // reset.
             Ok(None) => return Ok(()),
             Err(failure) => return Err(attempt.record_failure(failure, link.is_fresh)),
         };
@@ -308,7 +312,8 @@ impl H1Client<'_> {
         }))
     }
 
-    /// Sends the rest of the request after the end of the response, and updates in `head` which connections are kept.
+    /// Sends the rest of the request after the end of the response, and updates in `head` which
+    /// connections are kept.
     async fn finish_upload(
         &self,
         upload: &mut Upload<'_>,
@@ -343,7 +348,8 @@ impl H1Client<'_> {
         exchange: &mut Exchange<'_>,
         attempt: &Attempt<'_>,
     ) -> io::Result<()> {
-        // From here on the connection has the options of tcp mode, in which it may be silent for hours.
+        // From here on the connection has the options of tcp mode, in which it may be silent for
+        // hours.
         set_socket_options(link.stream.tcp(), None);
         self.to.write(&request.out).await?;
         exchange.record_body(0, true);
@@ -370,8 +376,8 @@ impl H1Client<'_> {
 }
 
 impl RequestRest<'_> {
-    /// Sends the rest of the body, and then watches the client. The connection to the endpoint has no timeout, so this
-    /// also fails when the endpoint has left the routes and its host is gone.
+    /// Sends the rest of the body, and then watches the client. The connection to the endpoint has
+    /// no timeout, so this also fails when the endpoint has left the routes and its host is gone.
     async fn send(
         &mut self,
         to: &Writer<'_>,

@@ -1,4 +1,5 @@
-//! Connection to an endpoint while an HTTP/1.1 request uses it. It comes from the pool of the endpoint, or is opened.
+//! Connection to an endpoint while an HTTP/1.1 request uses it. It comes from the pool of the
+//! endpoint, or is opened.
 
 use std::{
     sync::{

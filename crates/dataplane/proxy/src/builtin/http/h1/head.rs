@@ -1,8 +1,8 @@
-//! Common parts of request and response heads: the fields for framing and connection, and the encoding of a field.
-//! Pure.
+//! Common parts of request and response heads: the fields for framing and connection, and the
+//! encoding of a field. Pure.
 //!
-//! httparse parses heads. A head is never forwarded as received but written anew from the parsed fields, so that the
-//! next reader cannot interpret it differently. RFC 9112 sections 5 and 6.
+//! httparse parses heads. A head is never forwarded as received but written anew from the parsed
+//! fields, so that the next reader cannot interpret it differently. RFC 9112 sections 5 and 6.
 
 use std::mem::MaybeUninit;
 
@@ -52,8 +52,8 @@ pub(super) fn check_length(bytes: &[u8]) -> Result<(), HeadError> {
     })
 }
 
-/// Returns whether a head may end after the first `searched` bytes. Otherwise parsing it again is useless, and expensive
-/// if the client sends one byte at a time.
+/// Returns whether a head may end after the first `searched` bytes. Otherwise parsing it again is
+/// useless, and expensive if the client sends one byte at a time.
 pub(super) fn may_contain_end(bytes: &[u8], searched: usize) -> bool {
     let lines = bytes[searched.saturating_sub(3)..].split(|byte| *byte == b'\n');
     // The first line may have begun earlier, and the last one is incomplete.
@@ -218,7 +218,8 @@ impl<'a> HeadInfo<'a> {
         !connections.any(|(connection, _)| list_contains(connection.value, name))
     }
 
-    /// Writes a list field on one line, with one more item. The list may have come on several lines.
+    /// Writes a list field on one line, with one more item. The list may have come on several
+    /// lines.
     pub(super) fn write_list(
         &self,
         kind: Field,

@@ -1,18 +1,21 @@
-//! HTTP/1.1 from clients to endpoints. httparse parses heads; this module does the framing and forwarding.
+//! HTTP/1.1 from clients to endpoints. httparse parses heads; this module does the framing and
+//! forwarding.
 //!
-//! A client's connection is one task, which also drives the connections to endpoints for its requests. An idle client
-//! has no buffer. A small request and its response take two reads, two writes, and one allocation: each is read into
-//! a buffer of the thread, and its head is written anew into another, with the received part of the body.
+//! A client's connection is one task, which also drives the connections to endpoints for its
+//! requests. An idle client has no buffer. A small request and its response take two reads, two
+//! writes, and one allocation: each is read into a buffer of the thread, and its head is written
+//! anew into another, with the received part of the body.
 //!
 //! - [`request`], [`response`], [`head`], [`folding`], [`chunks`]: parsing and encoding; pure.
-//! - [`client`], [`endpoint`]: the two sides of an exchange. [`bridge`]: translation for HTTP/2 clients.
-//! - [`body`]: bodies that do not arrive at once. [`socket`], [`buffer`]: reading and writing. [`endpoint_connection`]:
-//!   connections to endpoints.
+//! - [`client`], [`endpoint`]: the two sides of an exchange. [`bridge`]: translation for HTTP/2
+//!   clients.
+//! - [`body`]: bodies that do not arrive at once. [`socket`], [`buffer`]: reading and writing.
+//!   [`endpoint_connection`]: connections to endpoints.
 //!
-//! hyper is not used, since it cannot relay informational responses or report that a client has disconnected. With
-//! hyper on both sides a request took a third more processor time, and 9,700 idle clients 73 MB instead of 26. A head
-//! is never forwarded as received but written anew from the parsed fields, chunks too, so that the next reader cannot
-//! interpret it differently.
+//! hyper is not used, since it cannot relay informational responses or report that a client has
+//! disconnected. With hyper on both sides a request took a third more processor time, and 9,700
+//! idle clients 73 MB instead of 26. A head is never forwarded as received but written anew from
+//! the parsed fields, chunks too, so that the next reader cannot interpret it differently.
 
 mod body;
 pub(super) mod bridge;
@@ -212,8 +215,8 @@ impl ClientConnection<'_> {
         )
     }
 
-    /// Waits for a request. Its first `searched` bytes were examined before. `since` is the time at which the client
-    /// became idle or began the request.
+    /// Waits for a request. Its first `searched` bytes were examined before. `since` is the time at
+    /// which the client became idle or began the request.
     fn poll_request(
         &mut self,
         cx: &mut Context<'_>,

@@ -46,9 +46,9 @@ pub(super) struct RequestLine<'a> {
     pub(super) is_1_1: bool,
 }
 
-/// Parses a head, and writes the head for the endpoint to `out`. Returns `None` while the head is incomplete;
-/// otherwise its length and the request. `client` is the client's address as text, `server` the address that the
-/// client has connected to.
+/// Parses a head, and writes the head for the endpoint to `out`. Returns `None` while the head is
+/// incomplete; otherwise its length and the request. `client` is the client's address as text,
+/// `server` the address that the client has connected to.
 ///
 /// # Errors
 /// When the head is invalid.

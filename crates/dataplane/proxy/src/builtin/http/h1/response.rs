@@ -77,8 +77,9 @@ impl ParsedHead<'_> {
     }
 }
 
-/// Parses the head of a response and passes it to `take`. `is_head` means that the request had the method HEAD.
-/// Returns `None` while the head is incomplete; otherwise its length and the result of `take`.
+/// Parses the head of a response and passes it to `take`. `is_head` means that the request had the
+/// method HEAD. Returns `None` while the head is incomplete; otherwise its length and the result of
+/// `take`.
 ///
 /// # Errors
 /// When the head is invalid.
@@ -122,7 +123,8 @@ fn unfolded_copy(head: &[u8]) -> Result<Vec<u8>, HeadError> {
     Ok(copy)
 }
 
-/// Returns the error for the client after [`parse_head`] has rejected `head`. It quotes no value, which may be a secret.
+/// Returns the error for the client after [`parse_head`] has rejected `head`. It quotes no value,
+/// which may be a secret.
 #[cold]
 pub(super) fn to_proxy_error(head: &[u8], error: HeadError) -> ProxyError {
     let fault = match error {
@@ -210,8 +212,8 @@ fn parse_unfolded<T>(
     })
 }
 
-/// Parses a head, and replaces the contents of `out` by the head for the client. Returns `None` while the head is
-/// incomplete; otherwise its length and the message.
+/// Parses a head, and replaces the contents of `out` by the head for the client. Returns `None`
+/// while the head is incomplete; otherwise its length and the message.
 ///
 /// # Errors
 /// When the head is invalid; `out` is unchanged then.
@@ -241,8 +243,8 @@ pub(super) fn read(
             ClientReuse::Possible => true,
             // Without `100 Continue`, the next bytes may be the body or the next request.
             ClientReuse::AfterUpload if request.expects_continue => false,
-            // Clients such as curl stop their upload when a response closes the connection. That suits a rejection,
-            // unless it is a step of a login that is bound to the connection.
+            // Clients such as curl stop their upload when a response closes the connection. That
+            // suits a rejection, unless it is a step of a login that is bound to the connection.
             ClientReuse::AfterUpload => {
                 head.keep_alive.is_some()
                     && (is_success(head.status) || request.authenticates_connection)
@@ -288,7 +290,8 @@ fn write_head(head: &ParsedHead<'_>, request: &Request, response: &Response, out
                 out.extend_from_slice(b"transfer-encoding: chunked\r\n");
             }
         }
-        // A response without a body may have the length of the omitted one, which is useful to the client.
+        // A response without a body may have the length of the omitted one, which is useful to the
+        // client.
         (Framing::Empty | Framing::Length(_), Some(length))
             if !matches!(head.status, 101 | 204) =>
         {

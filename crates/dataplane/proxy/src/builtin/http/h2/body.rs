@@ -1,5 +1,5 @@
-//! HTTP/2 bodies in transit. The beginning of a request body is kept, so that it can be sent again if an endpoint has
-//! not processed it.
+//! HTTP/2 bodies in transit. The beginning of a request body is kept, so that it can be sent again
+//! if an endpoint has not processed it.
 
 use std::{
     future::poll_fn,
@@ -46,7 +46,8 @@ pub(in super::super) trait BodySource {
 pub(in super::super) struct H2Body {
     from: RecvStream,
     is_empty: bool,
-    /// Data that arrived while the latest part was being relayed. The window of the stream limits it.
+    /// Data that arrived while the latest part was being relayed. The window of the stream limits
+    /// it.
     coalesced: BytesMut,
     /// Size of the latest part. Its flow-control capacity is released once that part has been
     /// relayed.

@@ -1,4 +1,5 @@
-//! The client's side of an exchange over HTTP/2. Its requests go to endpoints in the version that they support.
+//! The client's side of an exchange over HTTP/2. Its requests go to endpoints in the version that
+//! they support.
 
 use std::{
     future::poll_fn,
@@ -46,8 +47,9 @@ use crate::builtin::{
     upstream::h2_pool::{ConnectionOwner, H1Permit},
 };
 
-/// Time for a client to stop its upload after an error status, if the endpoint does not read on. Dropping the stream then
-/// resets it, and curl 7 discards a response that arrives together with a reset.
+/// Time for a client to stop its upload after an error status, if the endpoint does not read on.
+/// Dropping the stream then resets it, and curl 7 discards a response that arrives together with a
+/// reset.
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Common state of the requests on one client connection.
@@ -155,7 +157,8 @@ impl ClientSide for H2Client<'_> {
             .await
             .map_err(|error| AttemptError::from_dial_error(&error))?
         else {
-            // The endpoint supports only HTTP/1.1, where each request takes a connection of its own.
+            // The endpoint supports only HTTP/1.1, where each request takes a connection of its
+            // own.
             if self.permit.is_none() {
                 self.acquire_h1(attempt.shared).await?;
             }
@@ -214,8 +217,8 @@ impl H2Client<'_> {
         let _ = self.respond.send_informational(to_client_response(head));
     }
 
-    /// Relays the final response. Returns whether the connection to the endpoint can be reused: the upload was complete before the
-    /// response, and neither has failed.
+    /// Relays the final response. Returns whether the connection to the endpoint can be reused: the
+    /// upload was complete before the response, and neither has failed.
     pub(in super::super) async fn send_response(
         &mut self,
         mut head: response::Parts,
@@ -238,7 +241,8 @@ impl H2Client<'_> {
         // The response to a gRPC call ends it, so an upload is of no use after that.
         let keeps_uploading = !upload.progress.is_complete() && !self.is_grpc;
         if keeps_uploading && !self.is_head {
-            // After a body of known length curl reads no more frames, and so misses the window for its upload.
+            // After a body of known length curl reads no more frames, and so misses the window for
+            // its upload.
             head.headers.remove(header::CONTENT_LENGTH);
         }
         let Ok(mut to) = self
@@ -314,7 +318,8 @@ impl H2Client<'_> {
     /// Acquires a permit for an HTTP/1.1 connection.
     ///
     /// # Errors
-    /// When the request had to wait, since another endpoint may be the better one now, or the client has cancelled it.
+    /// When the request had to wait, since another endpoint may be the better one now, or the
+    /// client has cancelled it.
     async fn acquire_h1(&mut self, shared: &ProxyState) -> Result<(), AttemptError> {
         let mut acquiring = pin!(self.connection.links.acquire_h1(&shared.capacity));
         self.permit = acquiring.as_mut().now_or_never();

@@ -106,7 +106,8 @@ impl EndpointSide<H2Client<'_>> for H2Endpoint<'_> {
             let endpoint = self.attempt.selected.destination();
             tracing::debug!(%endpoint, %error, "an HTTP/2 request broke");
             match error.reason().filter(|_| error.is_remote()) {
-                // The endpoint has not processed the request: it closes the connection, or is overloaded.
+                // The endpoint has not processed the request: it closes the connection, or is
+                // overloaded.
                 Some(_) if error.is_go_away() => AttemptError::Stale,
                 Some(Reason::REFUSED_STREAM) => AttemptError::Stale,
                 Some(reason) if client.is_grpc && grpc::STATUS_RESETS.contains(&reason) => {
@@ -127,8 +128,9 @@ impl EndpointSide<H2Client<'_>> for H2Endpoint<'_> {
     }
 }
 
-/// Completes when the endpoint's host does not respond, for a request that another endpoint can serve. The other
-/// requests on the connection continue, as the interruption may be short; new ones go to other endpoints.
+/// Completes when the endpoint's host does not respond, for a request that another endpoint can
+/// serve. The other requests on the connection continue, as the interruption may be short; new ones
+/// go to other endpoints.
 async fn detect_host_loss(attempt: &Attempt<'_>, received_bytes: u64) {
     let (upstream, pool) = (attempt.upstream(), &attempt.port.pool);
     // Any data since the request was sent shows that the host is alive.

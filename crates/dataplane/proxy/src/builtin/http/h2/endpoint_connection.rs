@@ -1,7 +1,7 @@
 //! HTTP/2 connection to an endpoint: one from the pool of the endpoint, or a new one.
 //!
-//! HTTP/2 support of an endpoint is verified before a request is sent to it: an HTTP/2 server announces itself with
-//! its first frame.
+//! HTTP/2 support of an endpoint is verified before a request is sent to it: an HTTP/2 server
+//! announces itself with its first frame.
 
 use std::{
     future::poll_fn,

@@ -1,7 +1,8 @@
-//! Outcome of gRPC calls, which have the HTTP status 200 whatever happens (gRPC's `PROTOCOL-HTTP2.md`).
+//! Outcome of gRPC calls, which have the HTTP status 200 whatever happens (gRPC's
+//! `PROTOCOL-HTTP2.md`).
 //!
-//! If an instance resets a stream with `CANCEL`, `ENHANCE_YOUR_CALM` or `INADEQUATE_SECURITY`, the client gets that
-//! code.
+//! If an instance resets a stream with `CANCEL`, `ENHANCE_YOUR_CALM` or `INADEQUATE_SECURITY`, the
+//! client gets that code.
 
 use std::time::{Duration, Instant};
 
@@ -10,15 +11,16 @@ use hyper::HeaderMap;
 
 use crate::builtin::metrics::call::ClientDeadline;
 
-/// Codes of a reset stream that a gRPC client reports as a status of its own (`CANCELLED`, `RESOURCE_EXHAUSTED`,
-/// `PERMISSION_DENIED`). The other codes are errors of the instance.
+/// Codes of a reset stream that a gRPC client reports as a status of its own (`CANCELLED`,
+/// `RESOURCE_EXHAUSTED`, `PERMISSION_DENIED`). The other codes are errors of the instance.
 pub(super) const STATUS_RESETS: [Reason; 3] = [
     Reason::CANCEL,
     Reason::ENHANCE_YOUR_CALM,
     Reason::INADEQUATE_SECURITY,
 ];
 
-/// Returns whether these fields have the status `UNKNOWN`, `DEADLINE_EXCEEDED`, `INTERNAL` or `UNAVAILABLE`.
+/// Returns whether these fields have the status `UNKNOWN`, `DEADLINE_EXCEEDED`, `INTERNAL` or
+/// `UNAVAILABLE`.
 pub(super) fn has_failed(fields: &HeaderMap) -> bool {
     let status = fields.get("grpc-status");
     status.is_some_and(|status| matches!(status.as_bytes(), b"2" | b"4" | b"13" | b"14"))
@@ -28,7 +30,8 @@ pub(super) fn has_failed(fields: &HeaderMap) -> bool {
 pub(super) fn deadline(fields: &HeaderMap, started: Instant) -> ClientDeadline {
     let timeout = fields.get("grpc-timeout");
     let timeout = timeout.and_then(|value| parse_timeout(value.to_str().ok()?));
-    // The client's clock began earlier, and the request may have been delayed more than its cancellation.
+    // The client's clock began earlier, and the request may have been delayed more than its
+    // cancellation.
     let deadline = timeout.and_then(|timeout| started.checked_add(timeout - timeout / 10));
     deadline.map_or(ClientDeadline::Never, ClientDeadline::At)
 }

@@ -63,8 +63,8 @@ const RESET_STREAMS_MAX: usize = 4 * STREAMS_MAX as usize;
 struct StreamWindow(u32);
 
 impl StreamWindow {
-    /// Adapts the window to the number of streams. `announce` fails while the peer has not confirmed the last change;
-    /// the next call then tries again.
+    /// Adapts the window to the number of streams. `announce` fails while the peer has not
+    /// confirmed the last change; the next call then tries again.
     fn adapt(&mut self, streams: usize, announce: impl FnOnce(u32) -> Result<(), h2::Error>) {
         let wanted = stream_window(streams);
         // Hysteresis: grow the window late, so that a stream count near a threshold does not change
@@ -86,7 +86,8 @@ fn stream_window(streams: usize) -> u32 {
     (STREAM_WINDOW_BYTES / share).max(STREAM_WINDOW_BYTES_MIN)
 }
 
-/// Serves an HTTP/2 client until either side ends the connection. `early` is the beginning of its preface.
+/// Serves an HTTP/2 client until either side ends the connection. `early` is the beginning of its
+/// preface.
 pub(super) async fn serve(
     client: TcpStream,
     early: Bytes,
@@ -175,8 +176,8 @@ pub(super) async fn serve(
     while client.late_uploads.load(Relaxed) > 0 && streams.join_next().await.is_some() {}
 }
 
-/// Sends a frame after an upload that has outlasted its response. curl 7 notices that its own last frame has closed the
-/// stream only when another one arrives.
+/// Sends a frame after an upload that has outlasted its response. curl 7 notices that its own last
+/// frame has closed the stream only when another one arrives.
 fn wake_client(pings: &mut PingPong) {
     // Takes the reply to the previous ping. While that is missing, no further one is sent.
     let _ = pings.poll_pong(&mut Context::from_waker(Waker::noop()));

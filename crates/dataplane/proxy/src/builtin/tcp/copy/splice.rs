@@ -1,4 +1,5 @@
-//! Moves bytes between two sockets without copying: the kernel passes its own pages on, through a pipe.
+//! Moves bytes between two sockets without copying: the kernel passes its own pages on, through a
+//! pipe.
 //!
 //! Worthwhile for large, continuous transfers. A pipe takes two file descriptors, so a connection
 //! borrows one only while its sender has data ready, and returns it empty.
@@ -40,7 +41,8 @@ struct Pipe {
     _permit: SemaphorePermit<'static>,
 }
 
-/// Moves bytes as long as the sender has any, and at most `left`. The caller's next read detects the sender's end.
+/// Moves bytes as long as the sender has any, and at most `left`. The caller's next read detects
+/// the sender's end.
 ///
 /// # Errors
 /// When one side fails.

@@ -26,7 +26,8 @@ async fn authenticated_connection_belongs_to_its_client() {
         let (mut bob, mut of_bob) = (rig.send(GET).await, peer.request().await);
         respond(&mut of_bob, &mut bob).await;
 
-        // The other connection was used last, and a request that cannot be repeated prefers a new one.
+        // The other connection was used last, and a request that cannot be repeated prefers a new
+        // one.
         sleep(Duration::from_millis(150)).await;
         round_trip(&mut alice, &mut of_alice, &post(0, "")).await;
 

@@ -21,7 +21,8 @@ const ENDLESS: usize = 1 << 40;
 /// An endpoint that reads this many bytes wants the body.
 const WANTED: usize = 2 << 20;
 
-/// Sends the beginning of a request, and responds to it. Returns client and endpoint, and the head at the client.
+/// Sends the beginning of a request, and responds to it. Returns client and endpoint, and the head
+/// at the client.
 async fn respond_early(
     (rig, peer): &mut (Rig, Peer),
     request: &str,

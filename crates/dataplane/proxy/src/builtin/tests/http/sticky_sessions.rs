@@ -25,7 +25,8 @@ async fn apply(rig: &mut Rig, route: Route) {
         .await;
 }
 
-/// Returns the number of the instance for each head, with instances of these weights. The weight 0 leaves one out.
+/// Returns the number of the instance for each head, with instances of these weights. The weight 0
+/// leaves one out.
 fn choices(
     kind: &str,
     weights: &[u8],

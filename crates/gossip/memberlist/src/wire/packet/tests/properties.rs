@@ -122,7 +122,8 @@ proptest! {
         }
     }
 
-    /// A datagram with more messages than the cap: intact, with one damaged byte, and cut off at that byte.
+    /// A datagram with more messages than the cap: intact, with one damaged byte, and cut off at
+    /// that byte.
     #[test]
     fn corrupted_packets_never_panic_or_exceed_the_cap(
         messages in proptest::collection::vec(any_message(), 1..5),

@@ -11,7 +11,8 @@ use crate::docker::{
 const IPV4: &str = "10.20.0.11";
 const IPV6: &str = "fd00::11";
 
-/// A container with ServicePort 10080 for port 80 and these bindings (IP, container port, host port).
+/// A container with ServicePort 10080 for port 80 and these bindings (IP, container port, host
+/// port).
 fn container(bindings: &[(&str, u16, u16)]) -> Container {
     let ports = bindings.iter().map(|(ip, private, public)| {
         json!({"IP": ip, "PrivatePort": private, "PublicPort": public, "Type": "tcp"})

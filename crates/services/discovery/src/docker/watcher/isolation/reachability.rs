@@ -132,7 +132,8 @@ impl ReachabilityTarget {
         match (self.find_namespace(ip), answers) {
             (Ok(entrance), None) => {
                 way.namespace = Some(entrance);
-                // The container's own firewall may drop the packets, as for the routing mesh of a swarm.
+                // The container's own firewall may drop the packets, as for the routing mesh of a
+                // swarm.
                 let inside = self.test_ports(ip, Some(entrance), limit).await;
                 way.unreachable = self.silent_ports(&inside);
             }

@@ -1,9 +1,11 @@
 //! Fuzz target for heads, bodies and the pool. Whatever a client or an endpoint sends:
 //!
 //! - The result does not depend on the pieces in which the bytes arrive.
-//! - A message ends where the [`reference`] reader finds its end, and is forwarded with the same data.
+//! - A message ends where the [`reference`] reader finds its end, and is forwarded with the same
+//!   data.
 //! - What is forwarded has one reading only, and a broken message never looks complete.
-//! - The pool returns a connection only if nothing followed the response, and within the time that the endpoint has announced.
+//! - The pool returns a connection only if nothing followed the response, and within the time that
+//!   the endpoint has announced.
 
 mod reference;
 
@@ -137,7 +139,8 @@ impl<'a> Relay<'a> {
         Some(())
     }
 
-    /// Forwards a response and the informational ones before it. Returns `None` if the connection is not to be reused.
+    /// Forwards a response and the informational ones before it. Returns `None` if the connection
+    /// is not to be reused.
     async fn response(&mut self, request: &Request) -> Option<KeepAlive> {
         for _ in 0..MESSAGES_MAX {
             let mut out = Vec::new();
@@ -193,7 +196,8 @@ impl<'a> Relay<'a> {
         Some((head, parsed))
     }
 
-    /// Relays the body of `head` after the new head in `out`, and checks the whole message. Returns `None` if it breaks off.
+    /// Relays the body of `head` after the new head in `out`, and checks the whole message. Returns
+    /// `None` if it breaks off.
     async fn body(
         &mut self,
         head: &Head<'_>,

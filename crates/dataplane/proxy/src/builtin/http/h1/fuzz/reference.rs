@@ -98,7 +98,8 @@ impl<'a> Head<'a> {
         }
     }
 
-    /// Reads the body from the bytes after the head, which end with the connection. Returns `None` if it is incomplete.
+    /// Reads the body from the bytes after the head, which end with the connection. Returns `None`
+    /// if it is incomplete.
     pub(super) fn body(&self, rest: &[u8], kind: MessageKind) -> Option<Body> {
         let lengths = self.values("content-length");
         let length = match (kind, &self.values("transfer-encoding")[..], lengths.last()) {
@@ -183,7 +184,8 @@ fn is_clean_line(line: &[u8]) -> bool {
         .is_some_and(|line| line.iter().all(is_text))
 }
 
-/// Returns whether a line is empty, or a field whose name is in lower case and directly before its colon.
+/// Returns whether a line is empty, or a field whose name is in lower case and directly before its
+/// colon.
 fn is_canonical_field(line: &[u8]) -> bool {
     let is_in_name =
         |byte: &&u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9') || b"!#$%&'*+-.^_`|~".contains(byte);

@@ -25,7 +25,8 @@ fn response(text: &str, request: &Request) -> (Response, String) {
     }
 }
 
-/// Returns the kind of a response that is not forwarded as the final one, or else the framing of its body.
+/// Returns the kind of a response that is not forwarded as the final one, or else the framing of
+/// its body.
 fn verdict(text: &str, request: &Request) -> String {
     let mut out = b"request".to_vec();
     let outcome = response::read(text.as_bytes(), request, ClientReuse::Possible, &mut out);
