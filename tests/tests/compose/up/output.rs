@@ -110,6 +110,17 @@ fn mount_that_another_service_fills_and_a_renamed_service_get_no_surplus_message
 }
 
 #[test]
+fn mistake_in_the_compose_file_gets_one_error_for_all_hosts() {
+    on_hosts(|_, checkout, [_, _], _| {
+        checkout.write("sidecar.yaml", "hosts: {one: [web], two: [web]}");
+        write_web(checkout, "imag: typo", "");
+        let refusal = checkout.attempts(UP).unwrap_err();
+        assert_eq!(refusal.matches('✗').count(), 1, "{refusal}");
+        assert_says(&refusal, &["one, two", "./compose.yaml", "imag"]);
+    });
+}
+
+#[test]
 fn cached_build_prints_one_line_and_a_failed_one_its_log() {
     on_hosts(|_, checkout, [_], _| {
         checkout.write(

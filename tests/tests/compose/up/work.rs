@@ -66,6 +66,7 @@ fn new_host_starts_its_stand_ins_before_the_database_stops() {
         let output = checkout.types(MOVE);
         let (before, after) = output.split_once("stop for the move").unwrap();
         assert_says(before, &["stand-ins: start"]);
+        assert_eq!(output.matches(" home").count(), 1, "{output}");
         let starts = after
             .lines()
             .filter(|line| line.starts_with("two") && line.ends_with(": start"));

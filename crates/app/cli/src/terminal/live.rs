@@ -54,13 +54,12 @@ fn replace(count: usize, lines: &[String]) {
     if count == 0 && lines.is_empty() {
         return;
     }
-    let up = if count > 0 {
-        format!("\r\u{1b}[{count}A")
-    } else {
-        String::new()
-    };
+    // Each line is erased by itself. After an "erase to the end of the screen" in the top row, tmux
+    // would keep the lines in its history.
+    let surplus = count.saturating_sub(lines.len());
+    let up = "\u{1b}[A\u{1b}[2K".repeat(surplus) + &"\u{1b}[A".repeat(count - surplus);
     let text = String::from_iter(lines.iter().map(|line| format!("{line}\u{1b}[K\n")));
     let mut terminal = io::stdout().lock();
     // Ignore errors: they mean that the terminal is gone.
-    let _ = write!(terminal, "{up}{text}\u{1b}[J").and_then(|()| terminal.flush());
+    let _ = write!(terminal, "\r\u{1b}[K{up}{text}").and_then(|()| terminal.flush());
 }

@@ -1,6 +1,6 @@
 //! The sessions on all hosts, with their responses and the problems found so far.
 
-use std::time::Instant;
+use std::{collections::BTreeMap, time::Instant};
 
 use compose::output::{self, StepStatus};
 use problem::{Error, Problem, Severity};
@@ -48,6 +48,8 @@ pub struct Hosts {
     pub problems: Vec<Problem>,
     /// The problems already printed, so that the check after a join does not repeat its warnings.
     printed: Vec<Problem>,
+    /// The project directory of each host by its destination, including the dropped hosts.
+    directories: BTreeMap<String, String>,
     pub(super) reporter: Reporter,
     pub interruption: Interruption,
 }
@@ -87,6 +89,7 @@ impl Hosts {
             sessions: Vec::new(),
             problems: checkout.settings.errors.clone(),
             printed: Vec::new(),
+            directories: BTreeMap::new(),
             interruption: Interruption::default(),
             reporter,
         };
@@ -118,6 +121,9 @@ impl Hosts {
             }
         }
         hosts.collect(&|_| true, &mut |host, answer| host.description = answer);
+        let directory =
+            |host: &Host| (host.destination.clone(), host.description.directory.clone());
+        hosts.directories = hosts.facts.iter().map(directory).collect();
         Ok(hosts)
     }
 
@@ -227,12 +233,38 @@ impl Hosts {
         problems.retain(|problem| {
             problem.severity == Severity::Failed || !self.printed.contains(problem)
         });
-        (self.reporter.problems)(&problems);
         self.printed.extend_from_slice(&problems);
+        (self.reporter.problems)(&self.with_common_wording(&problems));
         if has_errors {
             return Err(Error::msg(text));
         }
         Ok(())
+    }
+
+    /// Makes the paths relative in problems that differ only in their hosts' project directories,
+    /// so that the reporter prints them as one.
+    fn with_common_wording(&self, problems: &[Problem]) -> Vec<Problem> {
+        let relative = |problem: &Problem| {
+            let mut problem = problem.clone();
+            if let Some(directory) = self.directories.get(&problem.part) {
+                for text in [&mut problem.what, &mut problem.cause] {
+                    *text = text.replace(&format!(" {directory}/"), " ./");
+                }
+            }
+            problem
+        };
+        let choose = |problem: &Problem| {
+            let text = relative(problem).to_string();
+            let mut others = problems
+                .iter()
+                .filter(|other| other.to_string() != problem.to_string());
+            if others.any(|other| relative(other).to_string() == text) {
+                relative(problem)
+            } else {
+                problem.clone()
+            }
+        };
+        problems.iter().map(choose).collect()
     }
 }
 

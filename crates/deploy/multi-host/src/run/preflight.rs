@@ -4,7 +4,7 @@
 use compose::{
     files::{Manifest, git},
     options::Stage,
-    rules::{CheckCode, FailedCheck},
+    rules::FailedCheck,
 };
 use problem::{Error, Problem};
 
@@ -194,14 +194,6 @@ fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: ProtocolRev
         host.report = report;
         for check in &mut host.report.failed_checks {
             check.problem.part.clone_from(&host.destination);
-            if check.id.code == CheckCode::Separation {
-                // Make the paths relative: both hosts report this check, and only identical texts
-                // are deduplicated.
-                check.problem.what = check
-                    .problem
-                    .what
-                    .replace(&format!(" {}/", host.description.directory), " ./");
-            }
         }
         if host.description.revision < ProtocolRevision::V0_7 {
             compat::upgrade_report(&mut host.report);

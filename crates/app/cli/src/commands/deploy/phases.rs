@@ -93,7 +93,11 @@ pub(super) async fn deploy(
         }
     }
     for change in facts.commit(&plan, draft, connection).await? {
-        progress.lines(&home::report(&change, &facts.cluster.instances));
+        // `sidecar up` has reported the home of a service that it moves.
+        let mut moving = stage.iter().flat_map(|stage| &stage.moving);
+        if !moving.any(|name| release.qualified(name) == change.service) {
+            progress.lines(&home::report(&change, &facts.cluster.instances));
+        }
     }
     if source.target.previous.is_none() && source.files.needs_flag(&source.target) {
         progress.lines(&[report::unread_override_notice(&source.target)]);
