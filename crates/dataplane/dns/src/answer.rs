@@ -177,7 +177,8 @@ impl ResponseWriter<'_> {
                 return Ok(QueryOutcome::Answered);
             }
         }
-        // The name of the zone is a suffix of the name in the question.
+        // The zone's name is a suffix of the queried name, which ends 4 bytes (type and class)
+        // before the current offset.
         let apex = self.encoder.offset() - 4 - apex;
         self.write_record(apex, &zone.soa)?;
         self.counts.authorities = 1;
@@ -254,7 +255,7 @@ impl ResponseWriter<'_> {
             // port.
             let target = at + 2 + EncodedRecord::DATA_OFFSET + 6;
             at += 2 + endpoint.srv.bytes().len();
-            // Ports of one address are adjacent.
+            // Write each address once. The endpoints of one address are adjacent.
             if last.replace(endpoint.ip) == Some(endpoint.ip) {
                 continue;
             }

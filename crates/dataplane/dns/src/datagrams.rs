@@ -1,7 +1,8 @@
 //! DNS over UDP. Datagrams are received in batches. Each answer is sent from the address that
 //! received the question, which the system would not ensure on a host with several addresses.
 //!
-//! hickory-server starts a task for every query. Here one system call takes a batch of datagrams.
+//! hickory-server is not used, because it starts a task for every query. This module receives a
+//! whole batch of datagrams with one system call.
 
 use std::{
     io::{self, IoSliceMut},

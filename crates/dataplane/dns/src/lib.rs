@@ -5,11 +5,13 @@
 //! runs on a thread of its own, so that no flood of questions takes time from other parts of the
 //! agent.
 //!
-//! - `names`: services as labels
-//! - `zone`: names in the zone; `service`: records of one service; `record`: records as bytes
-//! - `question`, `answer`: bytes in, bytes out
-//! - `datagrams`, `streams`: UDP and TCP; `rate_limit`: response rate limiting
-//! - `status`: published state and counters
+//! Modules:
+//! - `names`: converts service names to DNS labels.
+//! - `zone`: the names in the zone. `service`: the records of one service. `record`: records in
+//!   wire format.
+//! - `question`: parses queries. `answer`: encodes responses.
+//! - `datagrams`: the UDP server. `streams`: the TCP server. `rate_limit`: response rate limiting.
+//! - `status`: the server's status and counters.
 
 mod answer;
 mod datagrams;
@@ -71,7 +73,8 @@ async fn serve(
     status: &Arc<SharedStatus>,
 ) -> io::Result<()> {
     let (datagrams, streams) = bind(address, status).await;
-    // Before routing begins the set of services is unknown. Questions wait in the sockets.
+    // The set of services is unknown until the agent publishes its first routes. Until then,
+    // queries wait in the sockets.
     if routes::wait_for_routing(&mut views_rx).await.is_none() {
         return Ok(());
     }
@@ -90,7 +93,7 @@ async fn serve(
 }
 
 /// Rebuilds the zone whenever routes or UDP ports may have changed. Returns when the agent stops
-/// publishing views.
+/// publishing routing updates.
 async fn publish_zones(
     mut views_rx: watch::Receiver<Arc<View>>,
     zones_tx: &watch::Sender<Arc<Zone>>,
@@ -131,8 +134,8 @@ async fn bind(address: SocketAddr, status: &SharedStatus) -> (UdpSocket, TcpList
             }
             Err(error) => error,
         };
-        // Finding the owner of the port scans all processes, so only a new kind of error is
-        // explained.
+        // Finding the process that holds the port requires a scan of all processes, so do it only
+        // when the kind of error changes.
         if explained.replace(error.kind()) != Some(error.kind()) {
             status.set_listening(Err(AgentPort::Dns.problem(address, &error)));
         }

@@ -14,7 +14,7 @@ const ADDITIONAL_MAX: u16 = 4;
 /// A message that requires an answer.
 #[derive(Debug)]
 pub(super) struct Question<'a> {
-    /// Header of the answer, as far as the question determines it.
+    /// Header of the response, with the fields that the query determines.
     pub(super) head: Metadata,
     /// The query, and its bytes, which the answer repeats unchanged.
     pub(super) query: Option<(Query, &'a [u8])>,

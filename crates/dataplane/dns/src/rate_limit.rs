@@ -7,8 +7,8 @@ use std::{
     net::IpAddr,
 };
 
-/// Bytes that an address may receive per second beyond twice the size of its queries: 50 long
-/// answers.
+/// Per-second budget of a source address, in response bytes. Only the bytes beyond twice the size
+/// of the query count. Enough for 50 long responses.
 const BYTES_PER_SECOND: usize = 64 * 1024;
 /// Number of counters. Source addresses are hashed to them; addresses that share one at worst retry
 /// over TCP needlessly.

@@ -19,7 +19,7 @@ pub(super) struct ServiceInputs {
     pub(super) udp: Vec<InstanceAddress>,
 }
 
-/// Address at which clients reach a port of an instance.
+/// Address and port that DNS gives to clients for one port of a service instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct InstanceAddress {
     /// The ServicePort that maps to this port, or 0 if there is none.
@@ -41,7 +41,7 @@ pub(super) struct ServiceRecords {
     inputs: ServiceInputs,
 }
 
-/// One real port of an instance.
+/// One IP address and port at which an instance listens, with its DNS records.
 #[derive(Debug)]
 pub(super) struct ServiceEndpoint {
     /// The ServicePorts that map to this endpoint.

@@ -19,8 +19,8 @@ use super::{answer::AnsweredQuery, zone::Zone};
 /// Maximum number of services without a DNS name that the status lists.
 const NAMELESS_MAX: usize = 1024;
 
-/// Record types with a counter of their own. The counter after them is for the rest, and for
-/// questions that could not be parsed.
+/// Record types that have their own query counter. One more counter covers all other types, and
+/// queries that could not be parsed.
 const RECORD_TYPES: [RecordType; 6] = [
     RecordType::A,
     RecordType::AAAA,
@@ -65,7 +65,7 @@ pub struct SharedStatus {
 
 impl SharedStatus {
     fn lock(&self) -> MutexGuard<'_, DnsStatus> {
-        // Each change is complete in itself, so that a panic leaves nothing half done.
+        // Ignoring lock poisoning is safe: no update leaves the status half changed.
         sys::lock(&self.state)
     }
 

@@ -53,7 +53,7 @@ pub(super) async fn serve(
     }
 }
 
-/// Answers one question after the other, each with a length prefix.
+/// Answers the queries of one TCP connection in order. Each message has a length prefix.
 async fn serve_connection(
     mut stream: TcpStream,
     zones_rx: &watch::Receiver<Arc<Zone>>,

@@ -11,8 +11,8 @@
 //! For an instance that only the proxy may connect to, these records hold the services' address and
 //! the ServicePort instead of the instance's own address.
 //!
-//! `sidecar.local` has everything that `service.sidecar` has: the original's sidecar-dns served
-//! `_PORT._NAME._tcp.sidecar.local`.
+//! The domain `sidecar.local` has the same records as `service.sidecar`, for compatibility:
+//! sidecar-dns of the original Sidecar project served `_PORT._NAME._tcp.sidecar.local`.
 
 use std::{
     borrow::Cow,
@@ -117,7 +117,8 @@ fn port_owners<'a>(routes: &'a Routes, snapshot: &'a Snapshot) -> BTreeSet<&'a s
     if routes.vacant.is_empty() {
         return owners;
     }
-    // A vacant port in tcp mode has no route that would name its owner.
+    // A tcp-mode port without healthy instances has no route, so look for its service among the
+    // instances that were excluded from the routes.
     let excluded = routes.excluded.iter();
     let excluded = excluded.map(|claim| (claim.protocol, claim.service_port, &*claim.service));
     let excluded: HashSet<_> = excluded.collect();
@@ -172,7 +173,8 @@ impl Zone {
             let contacts = route.endpoints.iter().filter_map(|endpoint| {
                 let is_direct = is_direct(Protocol::Tcp, port, route, endpoint);
                 let mut contact = self.instance_address(port, endpoint, is_direct)?;
-                // Use the announced address, since the client may be outside this host's NAT.
+                // Use the address that the instance's host announces to the cluster, since the DNS
+                // client may be outside this host's NAT.
                 if is_direct
                     && *endpoint.hostname == *snapshot.hostname
                     && let Some(record) = snapshot.service(&endpoint.hostname, &endpoint.id)
