@@ -14,9 +14,9 @@ use tokio::net::TcpStream;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time without an acknowledgement. Most interruptions of a network are over by then.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// Minimum number of retransmissions during `SILENCE_MAX`, since a host has nothing to acknowledge
-/// while the connection is idle. They take at least 12 s: the first follows after 0.2 s, and the
-/// backoff doubles each time.
+/// Minimum number of unacknowledged retransmissions before a peer counts as lost. `SILENCE_MAX`
+/// alone is not enough, since an idle connection gets no ACKs either. Six retransmissions take at
+/// least 12 s: the first follows after 0.2 s, and the backoff doubles each time.
 const RETRANSMISSIONS_MIN: u8 = 6;
 
 /// Interval between checks of data in flight. The kernel retransmits after 0.2 s at the earliest.

@@ -52,7 +52,7 @@ pub struct EndpointTraffic {
     pub failed: Option<u64>,
     /// Total time of its responses, in milliseconds.
     pub sum_ms: Option<f64>,
-    /// Whether it is selected last because it does not respond.
+    /// Whether the endpoint is ejected: selected last because it does not respond.
     pub avoided: bool,
 }
 

@@ -81,8 +81,8 @@ impl KernelError {
 
     fn remedy(&self) -> &'static str {
         match self {
-            // The bind address is a loopback address if the agent lacks the privilege to add the
-            // configured one.
+            // The agent falls back to a loopback bind address if it lacks the privilege to add the
+            // configured address to an interface.
             Self::Bind(_) => {
                 "set SIDECAR_BIND_IP to a dedicated address such as 192.168.168.168, and restart the agent as root or \
                  with the capability NET_ADMIN"

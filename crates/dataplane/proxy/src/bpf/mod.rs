@@ -1,5 +1,5 @@
-//! Code shared by the two BPF loaders: the one in `steering`, and the one for the kernel data plane
-//! in `control`.
+//! Code shared by the two BPF loaders: the one in the module `steering`, and the one for the kernel
+//! data plane in the crate `drivers`.
 
 mod error;
 

@@ -8,10 +8,12 @@
 //! | at any port, if no other endpoint can serve it as well | a host that does not answer | 20 s, [`HOST_WAIT_MAX`] |
 //! | within that time, if the service has a primary | the roles after the host's return | 3 s, see [`super::upstream::silence`] |
 //!
-//! After each delay the client starts its attempts over, using the current routes: it reaches the
-//! endpoint once that is back, or its replacement once the routes have dropped it. The time limit
-//! for a host matters when the routes do not change, for example while the agent is down or a
-//! firewall drops the packets for one port.
+//! After each wait, the client tries all endpoints of the current routes again. It thus reaches the
+//! old endpoint if that is back, or else its replacement. The time limit for an unresponsive host
+//! matters only if the routes do not change, for example while the agent is down or a firewall
+//! drops the packets for one port.
+//!
+//! A stand-in is a container that represents a project's service on this host.
 
 use std::time::{Duration, Instant};
 
@@ -29,7 +31,8 @@ use super::balance::SelectedEndpoint;
 pub(super) const ACCEPT_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Time that the routes need to show that an instance which refuses connections has exited.
 const ROUTE_UPDATE_TIME: Duration = Duration::from_secs(1);
-/// Longest wait for an expected instance, which may be starting for any time.
+/// Maximum time that a client waits for a new instance of its service. An instance may take
+/// arbitrarily long to start.
 const INSTANCE_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Maximum wait for an unresponsive host: the time gossip needs to declare it dead, plus the time
 /// for which the routes keep its instances afterwards.
@@ -38,8 +41,8 @@ const HOST_WAIT_MAX: Duration = Duration::from_secs(10).saturating_add(SILENCE_G
 /// is no route to the host.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Whether a client that has reached no instance can expect one by waiting. Only stand-ins set this
-/// for their ports.
+/// Whether a client that has reached no instance can expect one by waiting. Set only for the ports
+/// of stand-ins (containers that represent a project's service on this host).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum InstanceAvailability {
     /// The client fails immediately.
@@ -116,7 +119,7 @@ impl ClientWait {
 
     fn decide_for_host(&mut self, selected: &SelectedEndpoint, now: Instant) -> RetryDecision {
         let upstream = selected.upstream();
-        // No network lies between this host and its own containers.
+        // Clients do not wait for a local container: no network outage can affect it.
         let is_local = upstream.destination.residence.is_some();
         if is_local || selected.has_substitute() {
             return RetryDecision::GiveUp;

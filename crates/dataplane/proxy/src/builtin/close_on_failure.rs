@@ -1,8 +1,10 @@
-//! Closes open connections to failed instances of services with `OnUnhealthy=close`, to addresses
-//! that such instances no longer have, and to a former home of data.
+//! Closes open connections that must no longer be used:
+//! - to failed instances of services with the label `OnUnhealthy=close`,
+//! - to addresses that such instances no longer have,
+//! - to a former data home (the host that held a stateful service's data).
 //!
-//! A connection can outlive its endpoint's entry in the route, and in mode tcp even its port. So
-//! close signals are kept per instance or per home.
+//! A connection can outlive its endpoint's entry in the route, and in tcp mode even its port. The
+//! close signals are therefore stored here, per instance or per data home.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,25 +22,28 @@ use tokio_util::sync::CancellationToken;
 use super::upstream::Upstream;
 use crate::lock;
 
-/// Time for an HTTP request to finish at a former address. New requests already go to the new one,
-/// and the first changes of a rotating name should fail none.
+/// Time that an HTTP request may take to finish after its instance has changed its address. New
+/// requests already go to the new address. The delay keeps a DNS name with rotating addresses from
+/// failing requests when it first changes.
 const REQUEST_GRACE: Duration = Duration::from_secs(15);
 
 /// Tells connections when to close.
 #[derive(Debug, Default)]
 pub(super) struct CloseSignals {
-    /// A signal for each instance in [`Routes::retained_instances`], and for each of
-    /// [`Routes::homes`].
+    /// A close signal for each instance in [`Routes::retained_instances`], and for each data home
+    /// (host with a stateful service's data) in [`Routes::homes`].
     signals: Mutex<BTreeMap<u64, CancellationToken>>,
-    /// [`Routes::former_addresses`].
+    /// Addresses that instances no longer have: see [`Routes::former_addresses`].
     former_tx: watch::Sender<Arc<BTreeSet<(u64, IpAddr)>>>,
 }
 
-/// Completes when a connection has to close; never for a service without the label or a home.
+/// Future that completes when a connection has to close. It never completes for a service that has
+/// neither `OnUnhealthy=close` nor a data home.
 pub(super) struct CloseSignal<'a>(Option<Pin<Box<dyn Future<Output = ()> + Send + 'a>>>);
 
 impl CloseSignals {
-    /// Creates signals for new instances and homes. Must be called before their first connection.
+    /// Creates close signals for new instances and data homes. Must be called before the first
+    /// connection to them.
     pub(super) fn extend(&self, routes: &Routes) {
         let mut signals = lock(&self.signals);
         for token in routes.retained_instances.iter().chain(&*routes.homes) {
@@ -66,8 +71,8 @@ impl CloseSignals {
         }
     }
 
-    /// Closes all tracked connections except those to `homes`. For a proxy that gets no further
-    /// routes.
+    /// Closes all tracked connections except those to the data homes in `homes`. Used by an old
+    /// proxy that gets no further route updates.
     pub(super) fn close_all_except(&self, homes: Arc<BTreeSet<u64>>) {
         self.close_disallowed(&Routes {
             homes,
@@ -95,7 +100,7 @@ impl CloseSignals {
         };
         let signal = lock(&self.signals).get(&token).cloned();
         CloseSignal(Some(Box::pin(async move {
-            // Without a signal, the instance has failed since it was selected.
+            // If there is no signal, the instance has failed since it was selected: close at once.
             if let Some(signal) = signal {
                 signal
                     .run_until_cancelled(self.wait_for_address_change(token, upstream, grace))
@@ -106,13 +111,13 @@ impl CloseSignals {
 
     /// Completes when the instance with this token has left the address of `upstream`.
     async fn wait_for_address_change(&self, token: u64, upstream: &Upstream, grace: Duration) {
-        // Never close while the address is still routed: the instance may have left it only with
-        // another port, or may have returned.
+        // First wait until the endpoint has left the routes. The instance may have left the address
+        // only for another of its ports, or may have returned to it.
         upstream.retired.cancelled().await;
         tokio::time::sleep(grace).await;
         let address = (token, upstream.destination.instance().ip());
         let mut former_rx = self.former_tx.subscribe();
-        // This borrows the sender, so the channel stays open.
+        // The wait cannot fail, since `self` holds the sender.
         drop(former_rx.wait_for(|former| former.contains(&address)).await);
     }
 }

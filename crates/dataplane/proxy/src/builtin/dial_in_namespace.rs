@@ -1,5 +1,5 @@
-//! Network namespaces of the containers that the proxy reaches only from inside: see
-//! [`routes::Tunnels::namespaces`].
+//! Network namespaces of containers that the proxy can reach only by opening its socket inside the
+//! container's namespace: see [`routes::Tunnels::namespaces`].
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Mutex};
 

@@ -45,8 +45,8 @@ impl Link {
         self.socket().tcp()
     }
 
-    /// Calls [`set_socket_options`] for a new connection, unless it is in a tunnel that still has
-    /// these options.
+    /// Sets the socket options of a new connection with [`set_socket_options`]. Skips that for a
+    /// reused tunnel connection that still has these options.
     pub(super) fn set_options(&self, unheard_max: Option<Duration>) {
         let is_special = unheard_max.is_some();
         let lacks_defaults = match self {
@@ -201,9 +201,9 @@ impl<'a> Socket<'a> {
         }
     }
 
-    /// Acknowledges at once what was received. A sender that sends the rest of a message separately
-    /// may wait for that (Nagle's algorithm), and the kernel delays it by 40 ms on a connection
-    /// that has had earlier requests.
+    /// Sends a TCP ACK immediately. With Nagle's algorithm, the peer may hold back the rest of a
+    /// message until it gets the ACK, and the kernel delays ACKs by 40 ms on a connection that has
+    /// had earlier requests.
     pub(super) fn acknowledge(self) {
         match self {
             #[cfg(target_os = "linux")]

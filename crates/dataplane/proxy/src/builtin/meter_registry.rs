@@ -1,7 +1,8 @@
-//! Counters of calls: by ServicePort and source, and by instance. A connection looks its meter up
-//! once, so a request costs a few additions.
+//! Registry of meters. A meter counts calls (requests, TCP connections or UDP sessions), either
+//! from one source to one ServicePort, or to one instance. A connection looks up its meter once, so
+//! a request costs only a few additions.
 //!
-//! A reading resets the meters, and removes those that nothing uses any more.
+//! Reading the meters resets them, and removes those that are no longer in use.
 
 use std::{
     collections::HashMap,
@@ -33,11 +34,12 @@ use crate::{
     plane::Counters,
 };
 
-/// Maximum number of meters. Further sources are counted as processes of this host, which takes one
-/// more meter per port.
+/// Maximum number of per-source meters. Calls from further sources are attributed to this host,
+/// which takes one more meter per port.
 const METERS_MAX: usize = 4096;
-/// Gap between two connections from one address after which the second gets a new meter. The Docker
-/// daemon takes longer than this to reassign a container's address.
+/// If two connections from one IP address are at least this far apart, the second gets a new meter,
+/// since it may come from another container. Docker takes longer than this to reassign a
+/// container's address.
 const ADDRESS_REUSE_GAP_MIN: Duration = Duration::from_millis(100);
 /// Maximum number of replaced meters that still have open connections; `CLOSED_MAX` limits those
 /// without. Beyond these limits, an address keeps its meter.
@@ -51,7 +53,8 @@ pub struct Meters(Arc<AllMeters>);
 #[derive(Debug, Default)]
 struct AllMeters {
     sources: Mutex<SourceMeters>,
-    /// Instances that have had a call. Each endpoint and each call in progress holds a reference.
+    /// Meters of the instances that have had a call. Each endpoint and each call in progress holds
+    /// a reference to its meter.
     instances: Mutex<Vec<(InstanceName, Arc<Meter>)>>,
     /// Counters of refused connections, one for each connected stand-in.
     refusals: Mutex<Vec<Weak<Mutex<RefusedConnections>>>>,
@@ -140,7 +143,8 @@ impl Meters {
         refusals
     }
 
-    /// Returns the calls since the last reading: see [`ReadingContext`] for `has_host_network`.
+    /// Returns the calls since the last reading, and resets the meters. See [`ReadingContext`] for
+    /// `has_host_network`.
     pub fn take(&self, has_host_network: bool) -> CallSample {
         self.0.has_host_network.store(has_host_network, Relaxed);
         let mut calls = lock(&self.0.sources).take();
@@ -208,8 +212,8 @@ impl SourceMeters {
         entry.meter.clone()
     }
 
-    /// Retires an entry, keeping the time of its last connection, from which the agent determines
-    /// the container that made it.
+    /// Takes a source's meter out of use. Its last connection time is kept, because the agent uses
+    /// it to find the container that had the source address then.
     fn replace(&mut self, key: (usize, CallerKey)) {
         let Some(mut entry) = self.current.remove(&key) else {
             return;
@@ -248,7 +252,8 @@ impl SourceMeter {
     }
 
     fn take(&mut self) -> Calls {
-        // Read before the counts: a connection that closes in between may still add to them.
+        // Read the number of open connections before the counters: a connection that closes in
+        // between may still add to the counters.
         let open = self.open_connections();
         if let Some(port) = self.port.upgrade() {
             self.service = port.service();

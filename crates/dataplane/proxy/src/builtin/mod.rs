@@ -1,28 +1,29 @@
-//! The built-in data plane: this process listens on every ServicePort and relays the bytes. It
+//! The built-in data plane: a proxy that listens on every ServicePort and relays the traffic. It
 //! needs no other software.
 //!
-//! The proxy follows the newest [`routes::Routes`] and skips those in between. A new route gets a
-//! listener, a removed one loses it (clients are refused), and a changed one only gets other
-//! endpoints for its next connections. None of this affects an established connection: it ends when
-//! its client or its endpoint closes it, or when the drain at shutdown times out.
+//! The proxy applies only the newest [`routes::Routes`], skipping intermediate updates. A new route
+//! gets a listener. A removed route loses its listener, so clients are refused. A changed route
+//! uses its new endpoints for new connections. Established connections are not affected: they end
+//! when the client or the endpoint closes them, or when the drain at shutdown times out.
 //!
-//! In tcp mode connections are balanced, retried on the next endpoint, and counted. There is no
-//! idle timeout, because a database connection may be silent for hours; keep-alive probes detect
-//! the dead ones. When an endpoint has left the routes, its host may be gone: missing
-//! [acknowledgements](crate::tcp_acks) show that within seconds.
+//! In tcp mode, connections are balanced, retried on the next endpoint, and counted. There is no
+//! idle timeout, because a database connection may be idle for hours; keep-alive probes detect dead
+//! connections. If an endpoint has left the routes, missing [TCP ACKs](crate::tcp_acks) show within
+//! seconds whether its host is gone.
 //!
-//! Datagrams of UDP ports are relayed by `udp`, one session per client.
+//! In http and ws mode (module [`http`]), requests are balanced, retried and counted. An endpoint
+//! that leaves the route completes its requests in flight and gets no new ones. A route without
+//! endpoints responds with 503. A port that loses its route responds with 503 for a minute before
+//! it closes, since its service is usually just restarting.
 //!
-//! In http and ws mode the same applies to requests ([`http`]). An endpoint that leaves the route
-//! gets no more requests, on any connection, and completes those in flight. A route without
-//! endpoints is answered with 503. A port that loses its route answers 503 for a minute before it
-//! is closed: most often a service is being restarted.
+//! The module `udp` relays datagrams, with one session per client.
 //!
-//! An endpoint on another host may be behind a [`tunnel`], and other hosts reach the instances of
-//! this one through [`tunnel_server`].
+//! The module [`tunnel`] reaches endpoints on other hosts over TLS, and [`tunnel_server`] accepts
+//! such tunnels from other hosts.
 //!
-//! Ports, modes and owners are decided by the crate [`routes`]. [`listen`] opens and closes the
-//! sockets, except those of `stand_ins`.
+//! The crate [`routes`] decides which ports exist, their modes, and which service owns each. The
+//! module [`listen`] opens and closes the sockets, except those that `stand_ins` receives from
+//! stand-in containers.
 
 mod access_log;
 mod balance;

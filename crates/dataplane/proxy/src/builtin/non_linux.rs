@@ -1,5 +1,5 @@
-//! Steering, redirection and stand-ins on systems other than Linux, whose agents ask for none of
-//! them.
+//! Stubs of BPF steering, nftables redirects and stand-in containers for systems other than Linux,
+//! where the agent uses none of them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,5 +1,5 @@
-//! The built-in proxy as a [`Plane`]: it applies routes, publishes its status, and hands its ports
-//! over.
+//! Implements [`Plane`] for the built-in proxy: applies routes, publishes the status, and hands the
+//! listening sockets over to the next proxy process.
 
 use std::{
     net::IpAddr,
@@ -60,14 +60,15 @@ pub struct ListenerHandover {
     /// Cancelled when this plane's last routes are out of date. Idle client connections are then
     /// closed, so that their next request goes to the successor.
     pub outdated: CancellationToken,
-    /// Cancelled when a service of this plane's routes has got another home.
+    /// Cancelled when a stateful service in this plane's routes has moved its data home to another
+    /// host.
     pub home_moved: CancellationToken,
     /// Cancel this to limit the wait for open connections to the drain timeout.
     pub stop: CancellationToken,
 }
 
-/// The built-in proxy in this process. At its end all listeners close at once, and connections have
-/// the drain timeout to finish.
+/// The built-in proxy in this process. On shutdown all listeners close at once, and open
+/// connections have the drain timeout to finish.
 #[derive(Debug)]
 pub struct BuiltinPlane {
     shared: Arc<ProxyState>,
@@ -89,8 +90,8 @@ impl Plane for BuiltinPlane {
         let tunnels = &view.routes.tunnels;
         self.shared.namespaces.update(&tunnels.namespaces);
         if !self.shared.tunnels.has_settings(tunnels) {
-            // Update the targets before the keys: a peer that waits for the keys requests its
-            // target immediately.
+            // Update the tunnel targets before the TLS keys: a peer whose handshake is waiting for
+            // the keys requests its target immediately afterwards.
             self.shared.tunnel_targets.apply_settings(tunnels);
             self.shared.tunnels.apply_settings(tunnels);
         }
@@ -179,15 +180,15 @@ impl BuiltinPlane {
         }
     }
 
-    /// Serves each open port at this address too, if the machine has it. For a plane without a
-    /// hand-over.
+    /// Also serves each open port at this second address, if the machine has it. Only for a plane
+    /// that does not hand its sockets over.
     #[must_use]
     pub fn with_secondary_address(mut self, twin_bind: IpAddr) -> Self {
         self.ports.secondary_bind = Some(twin_bind);
         self
     }
 
-    /// Returns a receiver of each change of the status, also while the plane ends.
+    /// Returns a receiver of status updates. Updates continue during shutdown.
     pub fn status(&self) -> watch::Receiver<Arc<PlaneStatus>> {
         self.status_tx.subscribe()
     }
@@ -197,7 +198,8 @@ impl BuiltinPlane {
         TunnelAcceptor(self.shared.clone())
     }
 
-    /// Returns the tunnels to other hosts, for a guest.
+    /// Returns the tunnels to the cluster's hosts, for a proxy on a guest (an invited machine that
+    /// is not a member).
     pub fn guest_tunnels(&self) -> GuestTunnels {
         GuestTunnels(self.shared.tunnels.clone())
     }
@@ -313,7 +315,7 @@ impl BuiltinPlane {
         self.ports.close_all().await;
         self.shared.tunnel_targets.retire();
         self.publish();
-        // Only now does a client that reconnects reach the successor.
+        // Ask HTTP clients to reconnect only now, when their new connections reach the next proxy.
         self.shared.retiring.cancel();
         self.shared.connections.close();
         let mut outdated = std::pin::pin!(async {

@@ -51,14 +51,14 @@ pub(super) struct ProxyState {
     pub(super) namespaces: ContainerNamespaces,
     pub(super) meters: Meters,
     pub(super) close_signals: CloseSignals,
-    /// Ends established connections.
+    /// Set to force-close all established connections.
     pub(super) cut_off: CancelFlag,
     /// Asks clients in http and ws mode to reconnect: another plane serves the ports.
     pub(super) retiring: CancelFlag,
     /// Like `retiring`, and also closes connections that wait for their next request.
     pub(super) closing: CancelFlag,
     pub(super) access_log: Option<AccessLog>,
-    /// Address of this host in the cluster.
+    /// IP address of this host in the cluster.
     pub(super) host: Mutex<Option<IpAddr>>,
     /// Notifies of a change of the status that cannot wait for the next check.
     pub(super) status_changed: Notify,
@@ -109,10 +109,11 @@ impl ProxyState {
         }
     }
 
-    /// Client address to report to an endpoint of `port`. A program on this host connects from the
-    /// bind address, which every host has, so the cluster address is reported instead.
+    /// Returns the client address to report to an endpoint of `port`. A local process connects from
+    /// the bind address, which is the same on every host. For such a client, this host's cluster
+    /// address is reported instead.
     pub(super) fn client_address(&self, client: IpAddr, port: &ServedPort) -> IpAddr {
-        // The sockets of stand-ins serve both address families.
+        // Sockets from stand-in containers are dual-stack, so convert IPv4-mapped addresses.
         let client = client.to_canonical();
         if client == port.address.ip() || client.is_loopback() {
             lock(&self.host).unwrap_or(client)
@@ -121,7 +122,8 @@ impl ProxyState {
         }
     }
 
-    /// Returns the affinity of a connection or a UDP session.
+    /// Returns the sticky-session affinity of a TCP connection or UDP session, if its route has
+    /// one.
     pub(super) fn affinity(&self, client: IpAddr, port: &ServedPort) -> Option<Affinity> {
         port.stickiness()?
             .connection_affinity(self.client_address(client, port))

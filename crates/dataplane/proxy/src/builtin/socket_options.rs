@@ -22,8 +22,8 @@ pub(super) const KEEPALIVE_SHORT: TcpKeepalive = TcpKeepalive::new()
 /// [`KEEPALIVE_SHORT`], but not between the requests of a busy pool, which would cost system calls.
 pub(super) const KEEPALIVE_RELAX_DELAY: Duration = Duration::from_secs(2);
 
-/// Time after which the endpoint's host is watched for a request that can be repeated: see
-/// [`watch_host`].
+/// If a retryable request has no response after this time, the proxy starts to monitor the
+/// endpoint's host: see [`watch_host`].
 pub(super) const HOST_WATCH_DELAY: Duration = Duration::from_millis(300);
 /// Time without an acknowledgement from a watched host after which the request goes to another
 /// endpoint.
@@ -34,9 +34,9 @@ const KEEPALIVE_HOST_WATCH: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(1))
     .with_interval(Duration::from_secs(1));
 
-/// Disables Nagle's algorithm and enables dead-peer detection, which is faster if `unheard_max` is
-/// given for [`set_user_timeout`]. Errors are only logged: a socket that is too broken to take
-/// options fails on its first byte.
+/// Disables Nagle's algorithm and enables TCP keep-alive. With `unheard_max`, dead peers are
+/// detected sooner: it is passed to [`set_user_timeout`]. Errors are only logged, since a socket
+/// that rejects these options also fails on its first read or write.
 pub(super) fn set_socket_options(stream: &TcpStream, unheard_max: Option<Duration>) {
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%error, "cannot set options of a socket");

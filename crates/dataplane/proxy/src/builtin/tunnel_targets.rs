@@ -1,5 +1,6 @@
-//! The endpoints that other hosts can reach through tunnels: the ports of this host, and the remote
-//! ones to which it forwards guests. [`super::tunnel::Tunnels::may_use`] decides who may use which.
+//! The endpoints that peers can reach through tunnels to this host: ports of local instances and,
+//! for guests (invited non-member machines), of remote instances.
+//! [`super::tunnel::Tunnels::may_use`] decides who may use which.
 
 use std::{
     collections::HashMap,
@@ -13,7 +14,7 @@ use routes::Destination;
 use super::upstream::Upstream;
 use crate::lock;
 
-/// The targets by their tags.
+/// Tunnel targets, keyed by the tag with which a peer requests each.
 #[derive(Debug, Default)]
 pub(super) struct TunnelTargets(Mutex<HashMap<u64, (Protocol, Arc<Upstream>)>>);
 

@@ -1,15 +1,13 @@
 //! Relay of one UDP ServicePort.
 //!
-//! All datagrams of a client's address and port form a session with one endpoint, until the session
-//! is idle or the endpoint leaves the route. If an endpoint's host reports that the port is closed,
-//! another endpoint gets the session, beginning with the refused datagrams.
+//! All datagrams from one client address and port form a session with one endpoint. The session
+//! ends when it is idle or the endpoint leaves the route. If the endpoint's host reports that the
+//! port is closed, the session moves to another endpoint, and the refused datagrams are resent.
 //!
-//! The number of sessions has a limit: see [`super::limits::udp_sessions`].
+//! One task receives the datagrams of all clients. Each session has a task that relays its replies.
 //!
-//! One task receives the datagrams of clients, and one task per session the replies.
-//!
-//! Sessions may use half of the proxy's connections and half of the host's ports. Beyond that, the
-//! busiest port drops its longest-idle session.
+//! Sessions may use half of the proxy's connections and half of the host's ephemeral ports. Beyond
+//! that, the busiest port drops its longest-idle session: see [`super::limits::udp_sessions`].
 
 use std::{
     cell::RefCell,
@@ -161,9 +159,9 @@ impl ServiceSocket {
         Ok(Self { socket, state })
     }
 
-    /// Sets `SO_REUSEADDR`, so that a later socket can bind this port. This socket is about to
-    /// close, but a proxy of a released version that handed it over may keep it open until its last
-    /// TCP connection ends.
+    /// Sets `SO_REUSEADDR`, so that a later socket can bind this port. Closing this socket may not
+    /// free the port: if a proxy of an older release handed it over, that proxy keeps its copy open
+    /// until its last TCP connection ends.
     pub(super) fn allow_rebind(&self) {
         let _ = SockRef::from(&self.socket).set_reuse_address(true);
     }
@@ -286,8 +284,8 @@ impl UdpRelay {
     fn forward(&mut self, client: UdpClient, origin: ClientAddress, datagram: &[u8]) {
         let session = self.sessions.get(&client);
         let is_private = self.port.gate.is_private();
-        // A datagram that arrives on another interface may be spoofed, so it needs its own access
-        // check.
+        // Recheck access if the datagram arrived on another interface than the session's first one,
+        // since its source may be spoofed.
         let is_known = |session: &Arc<UdpSession>| session.is_admitted && session.origin == origin;
         if is_private && !session.is_some_and(is_known) && !admit(origin, &self.port, &self.shared)
         {
@@ -453,7 +451,7 @@ impl UdpSession {
     }
 }
 
-/// Association of a session with one endpoint. After a refusal the session gets another.
+/// Link between a UDP session and one endpoint. It is replaced if the endpoint refuses a datagram.
 #[derive(Debug)]
 struct Association {
     transport: DatagramTransport,
@@ -535,8 +533,8 @@ impl Association {
     }
 }
 
-/// Sends a datagram to an instance. It counts as refused if the container has gone, whoever has the
-/// address now.
+/// Sends a datagram to an instance. Fails as refused if the instance's container is gone, even if
+/// another container has its IP address now.
 pub(super) fn send(
     socket: &UdpSocket,
     instance: Destination,
@@ -636,7 +634,7 @@ impl ReplyRelay {
                 break;
             }
             let has_relay = !self.relay_stop.is_cancelled();
-            // An idle session wakes up only to end.
+            // An idle session needs no periodic check, so it sleeps until its timeout.
             let pause = match has_relay && tried.is_empty() {
                 true => left,
                 false => left.min(CHECK_INTERVAL),

@@ -1,7 +1,7 @@
 //! Calls of this host's clients, by service and source, in one format for all data planes.
 //!
-//! A call is a request, a connection in mode tcp, or a UDP session. The data plane of the client's
-//! host counts it, once: retries and the receiver of a tunnel add nothing.
+//! A call is an HTTP request, a connection in tcp mode, or a UDP session. It is counted once, by
+//! the data plane on the client's host. Retries and the server side of a tunnel are not counted.
 //!
 //! A call counts as at most one error. Each data plane reports which kinds of errors it cannot
 //! detect.
@@ -99,8 +99,8 @@ impl InstanceName {
         Some(Self::from_endpoint(route, endpoint))
     }
 
-    /// Returns the instance that has received the calls to an address between two readings with
-    /// these routes.
+    /// Returns the instance to which the calls to `address` between two counter readings belong,
+    /// given the routes at both readings.
     pub fn between_readings(
         routes: [&Routes; 2],
         (protocol, port): PortKey,
@@ -113,8 +113,9 @@ impl InstanceName {
         Self::if_unambiguous(earlier, current)
     }
 
-    /// Returns the only instance that had an address at two readings. `None` if there were two,
-    /// since a counter cannot tell their calls apart.
+    /// Returns the instance that had an address at either of two counter readings. `None` if the
+    /// readings show different instances, since a per-address counter cannot tell their calls
+    /// apart.
     pub fn if_unambiguous(earlier: Option<Self>, current: Option<Self>) -> Option<Self> {
         match (earlier, current) {
             (Some(earlier), Some(current)) if earlier != current => None,
@@ -135,15 +136,15 @@ pub enum Source {
     Address {
         /// Address of the client.
         ip: IpAddr,
-        /// Time of its last new connection. Another container may have the address before and
-        /// after.
+        /// Time of the client's last new connection. It identifies the container, since Docker
+        /// reuses IP addresses.
         connected: SystemTime,
     },
     /// Processes in the cgroup (v2) with this ID.
     ControlGroup(u64),
 }
 
-/// Kind of calls. A service with both kinds has the greater one.
+/// What is counted as one call. A service that has both kinds is counted in requests.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
@@ -156,7 +157,7 @@ pub enum Unit {
     Requests,
 }
 
-/// Inputs of a reading.
+/// Inputs that a data plane needs to read its call counters.
 #[derive(Debug, Clone, Copy)]
 pub struct ReadingContext<'a> {
     /// Current routes.

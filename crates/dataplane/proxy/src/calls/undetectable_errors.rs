@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UndetectableErrors(u32);
 
-/// Phrase of each bit. It completes "Errors of this service do not include …".
+/// Description of each bit, by bit index. Each completes the sentence "Errors of this service do
+/// not include …".
 const PHRASES: [&str; 10] = [
     "clients that give up, cut-off bodies, gRPC statuses and refused connections on hosts with an older agent",
     "any failure of the connections that the kernel makes directly",

@@ -6,8 +6,8 @@
 //! rather than the agent, because it outlives the agent, and a new container network must work
 //! immediately.
 //!
-//! [`rules`] decides, [`route_cache`] briefly caches the kernel's responses, and a [`PortGate`]
-//! holds the state of one port.
+//! The module [`rules`] makes the decision, and [`route_cache`] briefly caches the kernel's routes
+//! and interfaces. A [`PortGate`] holds the state of one port.
 //!
 //! If the kernel query fails, the client is refused.
 

@@ -111,8 +111,9 @@ impl<K: RoutingSource> Topology<K> {
     }
 }
 
-/// Indexes the interfaces. Omits bridges without a port, so that the kernel is queried again once
-/// they have a client: only their first port shows what they are for.
+/// Indexes the interfaces. A bridge without any attached interface is left out, because only an
+/// attached interface shows whether it is a container bridge. The kernel is then queried again when
+/// the bridge has a client.
 fn client_interfaces(all: &[Interface], host: Option<IpAddr>) -> HashMap<u32, ClientInterface> {
     let is_decided = |interface: &&Interface| {
         interface.kind != "bridge" || interfaces::ports(interface, all).next().is_some()

@@ -1,8 +1,8 @@
 //! Rules for which clients are admitted. No I/O, except for the queries to a [`Topology`].
 //!
-//! A TCP client has received the SYN-ACK, so it really is where the route to its address leads. A
-//! datagram's source can be spoofed, so it must also match the interface on which the datagram
-//! arrived.
+//! The source address of a TCP client is genuine, since the client has received the SYN-ACK. The
+//! kernel's route to that address therefore shows where the client is. The source of a datagram can
+//! be spoofed, so it must also match the interface on which the datagram arrived.
 
 use std::{
     io,
@@ -16,7 +16,7 @@ use super::{
     route_cache::{RoutingSource, Topology},
 };
 
-/// Source address of a connection or datagram, with the evidence for it.
+/// Source address of a connection or datagram, with the arrival details needed to detect spoofing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientAddress {
     /// Source address.
@@ -110,7 +110,8 @@ impl<K: RoutingSource> Rules<'_, K> {
         if self.is_in_allowed_network() && self.next_hop()?.interface() == Some(index) {
             return Ok(true);
         }
-        // A datagram of this host to itself is reported at the interface that has its destination.
+        // If this host sends a datagram to itself, the kernel reports as its arrival interface the
+        // one that has the destination address.
         let destination = arrival.destination.to_canonical();
         let interface = self.topology.interface(index, self.host)?;
         let has_destination =

@@ -1,16 +1,18 @@
 //! nftables table that redirects (DNAT) each port of the bind address to the port number of the
 //! built-in proxy's socket.
 //!
-//! Docker and Podman apply DNAT to connections to a port that they publish, including those to the
-//! bind address. These chains run before theirs, and the first NAT rule wins. So a steered port is
-//! redirected to itself: that changes no packet, and its connections survive the loss of the table.
+//! Docker and Podman apply DNAT to all connections to a port that they publish, even on the bind
+//! address. This table's chains run before theirs, and the first matching NAT rule wins. To keep
+//! Docker from taking a port that uses BPF steering, that port is redirected to itself. This
+//! changes no packet, so its connections survive if the table is deleted.
 //!
 //! The table turns on connection tracking. It is therefore created only when a port needs it, or
 //! when other programs use NAT anyway. It then stays until the proxy exits, because the kernel
 //! translates open connections only while some table has NAT chains.
 //!
 //! When connection tracking starts or is flushed, the kernel treats the next packet of each open
-//! connection as its first. So a rule keeps the destination of TCP packets that have ACK set.
+//! connection as the start of a new one, and would redirect it. To prevent that, a rule leaves the
+//! destination of TCP packets with the ACK flag unchanged.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -53,7 +55,7 @@ const UNTRACKED: &str = "connection tracking ignores the loopback interface, or 
 /// For each ServicePort, the port number of its socket.
 type RedirectTargets = BTreeMap<PortKey, u16>;
 
-/// The table of one proxy, and its [`SteeringGuard`].
+/// Manages the nftables redirect table of one proxy, and its [`SteeringGuard`] table.
 #[derive(Debug)]
 pub(crate) struct Redirects {
     bind: IpAddr,
@@ -132,8 +134,8 @@ impl Redirects {
         }
     }
 
-    /// Waits until a program has changed nf_tables. Until the next check, Docker may get the
-    /// clients of published ports. Cancel safe.
+    /// Waits until any process has changed nf_tables. The caller should then check the table, since
+    /// Docker's DNAT rules may take the clients until it is repaired. Cancel safe.
     pub(crate) async fn firewall_changed(&mut self) {
         match &mut self.changes {
             Some(changes) => changes.next().await,
@@ -199,8 +201,8 @@ impl Redirects {
     /// this table's ports.
     fn is_needed_now(&self) -> bool {
         let tables = tables_with_chain("nat");
-        // The table of a predecessor, whose connections may need it, or one that a firewall has
-        // restored from a file.
+        // The redirect table exists already: either a previous proxy left it, and its connections
+        // may need it, or a firewall has restored it from a file.
         if tables.contains(&self.name) {
             return true;
         }
@@ -314,7 +316,8 @@ fn forget_stale_flows(bind: IpAddr, targets: &RedirectTargets) {
         }
         match targets.get(&(Protocol::Udp, requested.port())) {
             Some(target) => reached != SocketAddr::new(bind, *target),
-            // A former redirection. Other translations are those of published ports.
+            // The port is no longer redirected, so delete only entries from this proxy's former
+            // redirect. Other translations belong to ports that Docker publishes.
             None => reached.ip() == bind && reached != requested,
         }
     };

@@ -1,10 +1,11 @@
-//! Table that refuses the clients of steered ports while no proxy steers them.
+//! nftables table that refuses clients of BPF-steered ports while the steering program is not
+//! attached.
 //!
-//! Steering stops when the proxy's process exits: after a crash, or while its container restarts. A
-//! process that listens on the same port on all addresses, such as Docker's for a published port,
-//! would then get the service's clients, and keep them. This table outlives the proxy. It needs no
-//! connection tracking and does not affect sockets on the bind address itself, so a leftover table
-//! harms no other proxy.
+//! Steering stops when the proxy's process exits: after a crash, or while its container restarts.
+//! Another process may listen on the same port on all addresses, as Docker does for a published
+//! port. That process would then get the service's clients. This table outlives the proxy and
+//! refuses those clients instead. A leftover table harms no other proxy, since it needs no
+//! connection tracking and does not affect sockets bound to the bind address itself.
 //!
 //! Its two chains see every packet of the host, and one chain costs the proxy 2 %. So the table
 //! exists only while such a process listens on a steered port.
@@ -65,8 +66,8 @@ impl SteeringGuard {
         self.check();
     }
 
-    /// Guards the ports that have become contested, and repairs the table after changes by other
-    /// programs.
+    /// Adds the steered ports on which another process now listens to the table, and repairs the
+    /// table if another process has changed it.
     pub(super) fn check(&mut self) {
         self.find_contested();
         let Some(table) = &mut self.table else {

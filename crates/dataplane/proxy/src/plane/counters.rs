@@ -1,5 +1,5 @@
-//! Counters of the data planes. They are read on demand and outside of the loop, unlike the
-//! reports.
+//! Counters of the data planes. They are read on demand, whereas status reports are published by
+//! each data plane's control loop.
 
 use std::fmt::Debug;
 

@@ -1,13 +1,13 @@
-//! Contract of all data planes, and the loop that drives each of them.
+//! The trait that all data planes implement, and the control loop that drives each of them.
 //!
-//! A data plane implements [`Plane`], and the agent passes it to [`Planes::drive`]. Readiness,
-//! confirmations of routes, the API and the page read its [`Report`] and need no knowledge of its
-//! kind.
+//! A data plane implements [`Plane`], and the agent passes it to [`Planes::drive`]. The readiness
+//! check, route confirmations, the API and the web UI read only its [`Report`], so they work with
+//! any kind of data plane.
 //!
-//! Data planes that share the ports of a host run side by side, such as the kernel and the built-in
-//! proxy. Each gets all views and selects its routes. Each has its own task, so a slow reload of
-//! HAProxy delays no UDP route. The host counts as serving the oldest routes that any of them
-//! reports.
+//! Several data planes can share the ports of a host, such as the kernel data plane and the
+//! built-in proxy. Each receives every routing update (`View`) and picks the routes that it serves.
+//! Each has its own task, so a slow HAProxy reload delays no UDP route. The host reports as served
+//! the oldest version of the routes that any data plane still uses.
 
 mod counters;
 mod predecessor;
@@ -31,8 +31,8 @@ pub use self::{
     status::PlaneDetail,
 };
 
-/// Time at which a data plane needs a check, if it cannot wait for the regular one. An earlier
-/// check replaces the request.
+/// Time at which a data plane needs an extra check, before the next periodic one. Any check that
+/// runs earlier cancels the request.
 pub type NextCheck = Option<Instant>;
 
 /// A data plane. The loop calls one method at a time, lets it complete, and then publishes the
@@ -41,12 +41,12 @@ pub trait Plane: Send + 'static {
     /// Name of the data plane. It keys its report and appears in its problems.
     const NAME: &'static str;
 
-    /// Brings the data plane to the newest view, whose routes may be unchanged. The routes of an
-    /// earlier agent stay in force until the first call.
+    /// Applies the newest routing update, whose routes may be unchanged. Until the first call, the
+    /// routes of the previous agent stay in force.
     fn apply(&mut self, view: &Arc<View>) -> impl Future<Output = NextCheck> + Send;
 
-    /// Compares the data plane with the last view, repairs it, and retries failed steps. Checks
-    /// begin at the start, when there may be no view yet.
+    /// Compares the data plane with the last applied routes, repairs differences, and retries
+    /// failed steps. May be called before the first `apply`.
     fn check(&mut self) -> impl Future<Output = NextCheck> + Send;
 
     /// Stops controlling the data plane. Unless this host is `leaving` the cluster, the next agent
@@ -80,7 +80,8 @@ pub struct Schedule {
     pub interval: Duration,
     /// Backoff between checks while the report has a problem; from 200 ms to 1 s.
     pub retries: Backoff,
-    /// Whether views and checks continue while this host announces its departure; true.
+    /// Whether routing updates and checks continue while this host is leaving the cluster; true by
+    /// default.
     pub follows_departure: bool,
 }
 
@@ -98,7 +99,7 @@ impl Default for Schedule {
 /// Inputs and reports of the data planes of one process.
 #[derive(Debug, Clone)]
 pub struct Planes {
-    /// Newest view. The last one stays in force when the sender is dropped.
+    /// Newest routing update. The last one stays in force when the sender is dropped.
     pub views_rx: watch::Receiver<Arc<View>>,
     /// Newest report of each data plane.
     pub reports: Reports,
@@ -109,8 +110,8 @@ pub struct Planes {
     pub leaving: CancellationToken,
     /// Ends the loops.
     pub shutdown: CancellationToken,
-    /// Whether the problems of the data planes go to this process's problem register. A worker
-    /// process leaves that to its agent.
+    /// Whether the data planes' problems are added to this process's list of problems. False in a
+    /// worker process, whose agent reports them.
     pub reports_problems: bool,
 }
 
@@ -185,8 +186,8 @@ impl Planes {
                 }
             }
         }
-        // A data plane that does not follow the departure keeps serving its last routes until the
-        // shutdown.
+        // If the loop ended because this host is leaving the cluster, the data plane keeps serving
+        // its last routes until shutdown.
         self.shutdown.cancelled().await;
         plane.end(self.leaving.is_cancelled()).await;
     }

@@ -72,7 +72,8 @@ impl Report {
         }
     }
 
-    /// Whether the data plane serves these routes or newer ones, or has no clients.
+    /// Returns whether the data plane serves version `routes` of the routes or a newer one, or has
+    /// no clients.
     pub fn serves(&self, routes: u64) -> bool {
         self.served.iter().all(|served| served.routes >= routes)
     }
@@ -81,7 +82,7 @@ impl Report {
 /// Routes that a data plane serves, for readiness and for confirmations to other hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServedRoutes {
-    /// Number of the newest routes that are in force; 0 while there are none.
+    /// Version number of the newest routes that are in force; 0 while there are none.
     pub routes: u64,
     /// ServicePorts of these routes that are not served, such as those at which another program
     /// listens.

@@ -36,7 +36,7 @@ use crate::bpf::{KernelError, ip_bytes, raise_locked_memory};
 
 /// Built from `program.c` by `build-bpf`.
 const OBJECT: &[u8] = aya::include_bytes_aligned!("program.o");
-/// Ports in each element of the map `refused`.
+/// Number of ports in each element of the BPF map `refused`, which is a bitmap.
 const WORD_BITS: u16 = 64;
 
 /// Returns whether this process may steer the connections for `bind`.
@@ -134,7 +134,8 @@ impl Steering {
         self.markers.remove(port);
     }
 
-    /// Binds the [`pasta_markers`] of the ports, where they are needed and possible.
+    /// Binds the marker sockets that containers with pasta networking need to reach the steered
+    /// ports: see [`pasta_markers`].
     pub(crate) fn mark(&mut self) {
         self.markers.bind_missing(self.address.ip());
     }

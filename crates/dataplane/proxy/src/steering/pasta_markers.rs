@@ -1,10 +1,11 @@
 //! Marker sockets, which are bound to steered ports but do not listen, for containers that use
 //! pasta networking.
 //!
-//! Before it connects to an address of its host, an older pasta, such as that of Debian 12, tries
-//! to bind that address and port. If that succeeds, it concludes that no server is there, and gives
+//! Before it connects to an address of its host, an older pasta (such as Debian 12's) tries to bind
+//! that address and port. If the bind succeeds, pasta concludes that no server is there, and gives
 //! up. A marker makes that bind fail. Servers can still listen on the port if they set
-//! `SO_REUSEADDR`, as nearly all do. For the sake of the rest, hosts without pasta get no markers.
+//! `SO_REUSEADDR`, as nearly all do. A marker does block the other servers, so markers are used
+//! only on hosts where pasta is installed.
 
 use std::{
     collections::BTreeMap,

@@ -1,8 +1,8 @@
 //! Session affinity: maps a client of a sticky route to its instance. No I/O.
 //!
-//! No host remembers anything: a cookie names the instance, or weighted rendezvous hashing chooses
-//! it. Hosts of different versions must agree, and browsers keep cookies, so the hashes and the
-//! cookie's format must never change.
+//! No host stores session state. Either a cookie names the instance, or weighted rendezvous hashing
+//! selects it. The hashes and the cookie format must never change, because hosts of different
+//! versions must select the same instance and browsers keep cookies.
 
 use std::{fmt::Write as _, net::IpAddr};
 
@@ -16,7 +16,7 @@ const TOKEN_DIGITS: usize = 16;
 /// The instance that a client should be sent to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::builtin) enum Affinity {
-    /// The instance with this token.
+    /// The instance that this token (from the session cookie) identifies.
     Instance(u64),
     /// The instance with the highest [`RendezvousScore`] for this hash.
     Key(u64),
@@ -79,8 +79,8 @@ impl Stickiness {
             }
             Sticky::Cookie(name) => cookie(fields, name)?,
             Sticky::Header(name) => fields.values(name).next()?,
-            // This proxy has appended its direct client to the list. Behind a reverse proxy, the
-            // first entry is the end user.
+            // This proxy has appended its direct client to X-Forwarded-For. Use the first entry:
+            // behind a reverse proxy, that is the end user.
             Sticky::Client => without_port(
                 fields
                     .values("x-forwarded-for")
@@ -100,7 +100,8 @@ impl Stickiness {
         fields: &(impl RequestFields + ?Sized),
     ) -> Option<&'static str> {
         (self.kind == Sticky::OwnCookie).then(|| match fields.values("x-forwarded-proto").next() {
-            // Behind a reverse proxy with TLS, pages of other sites can keep a session too.
+            // The client uses TLS (at a reverse proxy), so `Secure; SameSite=None` is possible. It
+            // keeps cross-site requests sticky too.
             Some(b"https" | b"wss") => "; Path=/; HttpOnly; Secure; SameSite=None",
             _ => "; Path=/; HttpOnly",
         })
@@ -180,7 +181,7 @@ impl RendezvousScore {
     /// share of its weight.
     pub(in crate::builtin) fn exceeds(self, other: Self) -> bool {
         let has_higher_hash = self.hash > other.hash;
-        // Logarithms are needed only where hash and weight disagree.
+        // Compute logarithms only if one score has the higher hash and the other the higher weight.
         if self.weight == other.weight || has_higher_hash == (self.weight > other.weight) {
             return has_higher_hash;
         }

@@ -1,26 +1,26 @@
-//! Load balancing: selects the endpoint for the next connection or request. Pure: the caller passes
-//! the time.
+//! Load balancing: selects the endpoint for the next connection or request. No I/O; the caller
+//! passes the time.
 //!
-//! Endpoints are selected by weighted round robin. A connection goes to an endpoint with less than
-//! its share of the open connections. A request goes to the next endpoint in round-robin order, or
-//! to the one after it if that has a far lower load: the better of two choices, by requests in
-//! flight and latency.
+//! The basis is weighted round robin:
+//! - A connection goes to an endpoint that has less than its share of the open connections.
+//! - A request goes to the next endpoint in round-robin order. If the endpoint after that one has a
+//!   far lower load (requests in flight and latency), the request goes there instead.
+//! - A retry goes to the endpoint that responded most recently. Hosts that lose power together are
+//!   often adjacent in round-robin order, and trying each one would cost a second.
 //!
-//! A retry goes to the endpoint that was heard from most recently. Hosts that lose power together
-//! are often adjacent in round-robin order, and trying each one costs a second.
+//! An unreachable endpoint is *ejected*: for a while (see [`EJECTION_MIN`]) it is selected last.
+//! Then a single trial connection tests it, while all others keep avoiding it. A host that drops
+//! packets therefore delays only one client per trial.
 //!
-//! An endpoint that could not be reached is selected last for a while (see [`EJECTION_MIN`]). After
-//! that time a single connection tries it, and the others keep avoiding it until the result is
-//! known. So a host that drops packets delays one client per trial and not all of them.
+//! Ejection is local to this proxy and does not decide health. The health checks on the endpoint's
+//! host do that, and remove the endpoint from the routes. Ejection only covers the time until then.
 //!
-//! This is passive and local: health is decided by the owner's checks, which remove an endpoint
-//! from the routes. The ejection only bridges the time until they do.
+//! A client with a sticky session ([`Affinity`]) gets its instance even during an ejection, so that
+//! one broken connection does not end the sessions of all other clients.
 //!
-//! A client with an [`Affinity`] gets its instance even during an ejection: one broken connection
-//! must not end the sessions of all other clients.
-//!
-//! Two random choices balance as well, but guarantee shares only on average. Fewest connections by
-//! weight alone would starve a light endpoint while connections are short and few.
+//! Two alternatives are not used. "Power of two random choices" respects the weights only on
+//! average. Weighted least-connections starves a low-weight endpoint while connections are short
+//! and few.
 
 pub(super) mod affinity;
 
@@ -43,7 +43,8 @@ pub(super) const EJECTION_MIN: Duration = Duration::from_secs(1);
 /// Maximum ejection time before an endpoint is tried again.
 pub(super) const EJECTION_MAX: Duration = Duration::from_secs(10);
 
-/// The second candidate is selected if the first costs more than this multiple of it.
+/// A request goes to the second of two candidate endpoints if the load of the first exceeds the
+/// load of the second by more than this factor.
 const LOAD_RATIO_MAX: f64 = 2.0;
 
 /// Stride-scheduling step: the `progress` that an endpoint of weight 1 gains per selection. Larger
@@ -59,11 +60,13 @@ pub(super) struct EndpointPool {
 #[derive(Debug, Default)]
 struct PoolState {
     entries: Vec<PoolEntry>,
-    /// Endpoints that are selected only for their own sessions: draining and silent ones.
+    /// Endpoints that get only their existing sticky sessions: draining ones, and those on
+    /// unresponsive hosts.
     sticky_only: Vec<PoolEntry>,
     /// Start of the search: the index after the last selected endpoint.
     next: usize,
-    /// Progress of the last selected endpoint. New and returning endpoints start from it.
+    /// Stride-scheduling progress of the last selected endpoint. New and returning endpoints start
+    /// at this value.
     progress: u64,
 }
 
@@ -87,11 +90,12 @@ struct Ejection {
     length: Duration,
 }
 
-/// The instance at an endpoint. Its token is 0 unless the route has a [`routes::Balancing`].
+/// Identifies the instance behind an endpoint, for sticky sessions and for closing connections.
+/// `token` is 0 unless the route has [`routes::Balancing`] settings.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct InstanceIdentity {
     pub(super) token: u64,
-    /// See [`Upstream::close_key`].
+    /// Key of the signal that closes connections to this instance: see [`Upstream::close_key`].
     pub(super) close_key: Option<u64>,
     pub(super) is_sticky_only: bool,
 }
@@ -116,8 +120,8 @@ pub(super) struct SelectedEndpoint {
 }
 
 impl EndpointPool {
-    /// Replaces the endpoints and keeps the state of those that stay. Endpoints with the weight 0
-    /// are the reserve.
+    /// Replaces the endpoints and keeps the state of those that stay. Weight 0 marks a reserve
+    /// endpoint, which is selected only when no other one responds.
     pub(super) fn replace(&self, weights: &BTreeMap<Destination, u8>) {
         self.replace_with_identities(weights, &|_| InstanceIdentity::default());
     }
@@ -146,7 +150,7 @@ impl EndpointPool {
             if entry.weight != weight || entry.is_reserve != is_reserve {
                 entry.weight = weight;
                 entry.is_reserve = is_reserve;
-                // Progress made with the former weight does not count.
+                // The weight has changed, so reset the endpoint's round-robin progress.
                 entry.progress = progress;
             }
             let identity = identity(destination);
@@ -165,8 +169,8 @@ impl EndpointPool {
         }
     }
 
-    /// Selects the endpoint that a client belongs to, except those in `tried`; `None` if the client
-    /// can have any.
+    /// Selects the endpoint that holds the client's sticky session, skipping those in `tried`.
+    /// Returns `None` if any endpoint may serve the client.
     pub(super) fn pick_sticky(
         &self,
         affinity: Option<Affinity>,
@@ -222,7 +226,7 @@ impl EndpointPool {
             .iter()
             .map(|&at| inner.entries[at].endpoint.open.load(Relaxed))
             .collect();
-        // The new connection counts, too.
+        // Start at 1 to include the connection that is being assigned.
         let mut connections = 1;
         let mut weights = 0;
         for (&at, open) in untried.iter().zip(&open) {
@@ -282,8 +286,8 @@ impl EndpointPool {
         }
         let (mut at, (precedence, ..)) = first?;
         let (_, _, ejected_until) = precedence;
-        // Load decides only between equally available endpoints. A retry prefers the most recently
-        // heard endpoint instead.
+        // Compare loads only if both endpoints are equally available, and never for a retry, which
+        // goes to the endpoint that responded most recently.
         if let Some((next, (precedence_of_next, ..))) = second
             && !is_retry
             && ejected_until.is_none()
@@ -357,7 +361,8 @@ impl EndpointPool {
         reserve.map(|entry| entry.endpoint.destination).collect()
     }
 
-    /// Retires all endpoints. They can still be selected.
+    /// Marks all endpoints as removed from the routes and closes their idle connections. They can
+    /// still be selected.
     pub(super) fn retire(&self) {
         for upstream in self.upstreams() {
             upstream.retire();
@@ -447,8 +452,8 @@ impl PoolEntry {
         let length = match self.ejection {
             None => EJECTION_MIN,
             Some(ejection) if trial => (ejection.length * 2).min(EJECTION_MAX),
-            // One of several failures at the same time, or a connection sent here because no other
-            // endpoint was left.
+            // Already ejected, and this was not the trial: do not extend the ejection. It is a
+            // concurrent failure, or no other endpoint was left.
             Some(_) => return,
         };
         self.ejection = Some(Ejection {
@@ -458,19 +463,21 @@ impl PoolEntry {
         self.endpoint.ejections.fetch_add(1, Relaxed);
     }
 
-    /// See [`Upstream::cost`]; `heaviest` is the largest weight of the compared endpoints.
+    /// Load of the endpoint: see [`Upstream::cost`]. `heaviest` is the largest weight among the
+    /// compared endpoints.
     fn cost(&self, heaviest: f64, now: Instant) -> f64 {
         self.endpoint.cost(f64::from(self.weight) / heaviest, now)
     }
 
-    /// Order of selection: available endpoints, the reserve, and ejected ones by the end of their
-    /// ejection.
+    /// Sort key for selection: available endpoints first, then reserve endpoints, then ejected
+    /// endpoints by the end of their ejection.
     fn precedence(&self, now: Instant) -> (bool, bool, Option<Instant>) {
         let ejected = self.ejected_until(now);
         (ejected.is_some(), self.is_reserve, ejected)
     }
 
-    /// Sort key for a retry: the most recently heard endpoint first. `None` for a first attempt.
+    /// Sort key for a retry: the endpoint that responded most recently comes first. `None` for a
+    /// first attempt.
     fn retry_rank(&self, is_retry: bool) -> Option<Reverse<Instant>> {
         is_retry.then(|| Reverse(self.endpoint.last_contact()))
     }

@@ -40,7 +40,7 @@ pub(super) enum ByteCounter {
 pub(super) struct CountedStream {
     pub(super) stream: Link,
     pub(super) byte_counter: ByteCounter,
-    /// Bytes that were read from the stream earlier.
+    /// Bytes that were already read from the socket. Reads return them first.
     pub(super) prefetched: Bytes,
     /// Receives the first [`SNIFF_BYTES`] of the data that is read.
     pub(super) sniffed: Option<Arc<Mutex<Vec<u8>>>>,

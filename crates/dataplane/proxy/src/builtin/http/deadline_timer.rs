@@ -1,6 +1,7 @@
-//! One timer for all deadlines of a connection. It is set with the first deadline, and moved only
-//! when it fires or when a new deadline is earlier: most deadlines are dropped long before, and
-//! setting a timer costs more than a request should.
+//! One reusable timer for all deadlines of a connection.
+//!
+//! Resetting a timer for every request would be too expensive, and most deadlines never expire. The
+//! timer is therefore reset only when it fires, or when a new deadline is earlier.
 
 use std::{
     ops::DerefMut,

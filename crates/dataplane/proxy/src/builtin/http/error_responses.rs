@@ -12,7 +12,8 @@ use super::{
     head_error::HeadError,
 };
 
-/// Value of Retry-After in seconds: the first ejection time of an unreachable endpoint.
+/// Value of the Retry-After header, in seconds. Equals the time for which an unreachable endpoint
+/// is first ejected from load balancing.
 const RETRY_AFTER: &str = "1";
 
 /// Reason why there is no response from an endpoint.

@@ -1,13 +1,16 @@
-//! One request in any version of HTTP: its attempts, the wait for the response, and the entry in
-//! the access log.
+//! Handles one HTTP request of any version: its attempts, the wait for the response, and its access
+//! log entry.
 //!
-//! [`Exchange::run`] selects endpoints. For each, the [`ClientSide`] opens a connection and starts
-//! an [`Upload`], [`Exchange::await_head`] waits for the [`EndpointSide`], and the client gets the
-//! response while the upload continues. An attempt can fail only until the client has the head of
-//! the response; after that, its transfer is broken off.
+//! [`Exchange::run`] selects an endpoint for each attempt. An attempt has three steps:
+//! - The [`ClientSide`] opens a connection and starts to send the body ([`Upload`]).
+//! - [`Exchange::await_head`] waits for the response head from the [`EndpointSide`].
+//! - The response is relayed to the client while the upload continues.
 //!
-//! Messages have no common representation: between two peers of one version nothing is converted or
-//! allocated.
+//! A retry is possible only until the client has the response head. A later failure aborts the
+//! transfer.
+//!
+//! There is no version-independent message type, so nothing is converted or allocated if client and
+//! endpoint use the same HTTP version.
 
 use std::{
     future::poll_fn,
@@ -54,8 +57,8 @@ pub(super) trait ClientSide: Send {
     /// Returns ready when the client can take the next head, and an error when it is gone.
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>>;
 
-    /// Parses a head from an HTTP/1.1 endpoint; an informational one is relayed and yields `None`.
-    /// The final one may be written over the request in `out`.
+    /// Parses a response head from an HTTP/1.1 endpoint. An informational (1xx) head is relayed to
+    /// the client and yields `None`. The final head may overwrite the request in `out`.
     fn read_head(
         &mut self,
         bytes: &[u8],
@@ -77,9 +80,9 @@ pub(super) trait ClientSide: Send {
 pub(super) trait EndpointSide<C> {
     /// Head of the final response.
     type Head;
-    /// Whether the connection carries other requests too, in which case its host is always
-    /// monitored. Otherwise the host is monitored only if another endpoint can serve the request: a
-    /// short network outage must not abort it.
+    /// Whether the connection also carries other requests. If so, the endpoint's host is always
+    /// monitored for loss. If not, it is monitored only when another endpoint could serve the
+    /// request, so that a short network outage does not abort the request.
     const IS_SHARED: bool;
 
     /// Returns ready once the connection has taken the head of the request.
@@ -125,7 +128,7 @@ impl Exchange<'_> {
                 Err(error) => break error,
             };
             if !self.caller.may_proceed(attempt.port, attempt.shared) {
-                // Without a response the client gets a reset, as a new connection does.
+                // Send no response. The client gets a TCP reset, just as a new connection would.
                 return self.call.finish();
             }
             let instance = attempt.shared.meters.instance_meter(attempt.upstream());
@@ -160,7 +163,8 @@ impl Exchange<'_> {
         match error {
             // No response can be sent.
             ProxyError::ClientGone => return self.call.fail(),
-            // The reset stands for a gRPC status that does not count as an error of the instance.
+            // This stream reset represents a gRPC status that is not counted as an error of the
+            // instance.
             ProxyError::StreamReset(_) => return self.call.end_wait(Instant::now()),
             _ => self
                 .call
@@ -204,7 +208,8 @@ impl Exchange<'_> {
                     }
                     Poll::Pending
                 });
-                // The exchange goes on, since the client may have closed only its half.
+                // Keep waiting for the response: the client may only have half-closed its
+                // connection.
                 if head.is_pending() && upload.progress.has_given_up.load(Relaxed) {
                     self.call.fail();
                 }
@@ -214,7 +219,8 @@ impl Exchange<'_> {
                     return head;
                 }
                 if !upload.progress.has_ended() {
-                    // A client may pause its upload for any time.
+                    // The upload is still running. A client may pause it for any length of
+                    // time, so the response timeout does not run.
                     waiting_since = None;
                 } else if waiting_since.is_none() {
                     waiting_since = Some(Instant::now());
@@ -224,9 +230,9 @@ impl Exchange<'_> {
             let deadline = waiting_since
                 .filter(|_| !limit.is_zero())
                 .map(|since| since + limit);
-            // One timer serves three events in order: starting to monitor the host, reporting the
-            // call as overdue, and the deadline. Most responses arrive before the first, and cost
-            // nothing.
+            // One timer serves three events in order: start monitoring the endpoint's host, report
+            // the request as overdue, and time out. Most responses arrive before the first event,
+            // so the timer rarely fires.
             let watch_from = now + HOST_WATCH_DELAY;
             if (E::IS_SHARED || attempt.may_repeat) && deadline.is_none_or(|due| watch_from < due) {
                 ready!(self.timer.poll(cx, Some(watch_from)));

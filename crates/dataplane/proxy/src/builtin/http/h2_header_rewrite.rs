@@ -1,6 +1,6 @@
-//! Header changes for messages of HTTP/2 clients: removes fields that apply to one connection only,
-//! and adds the origin of the request for the endpoint. Pure. HTTP/1.1 from end to end is handled
-//! by [`super::h1`], with the same table of fields.
+//! Rewrites the headers of HTTP/2 clients' requests and of the responses to them: removes
+//! hop-by-hop headers, and adds X-Forwarded-For and the like. No I/O. [`super::h1`] does this for
+//! HTTP/1.1 clients, by the same rules.
 //!
 //! RFC 9110 sections 7.6 (forwarding), 7.8 (upgrade); RFC 9112 section 3.2 (the request's target).
 
@@ -38,7 +38,7 @@ pub(super) enum RequestRejection {
     /// The target is invalid.
     #[error("the target of the request is not valid for a reverse proxy")]
     BadTarget,
-    /// This is not a forward proxy.
+    /// The method is CONNECT, which only a forward proxy supports.
     #[error("CONNECT is not supported")]
     Connect,
     /// Max-Forwards is 0, so the proxy has to respond itself.

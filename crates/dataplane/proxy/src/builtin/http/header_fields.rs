@@ -81,8 +81,8 @@ impl Field {
         )
     }
 
-    /// Returns whether the field is always forwarded, regardless of Connection: without it the
-    /// message would change its meaning.
+    /// Returns whether the header is forwarded even if the Connection header lists it as
+    /// hop-by-hop. Removing such a header would change the meaning of the message.
     pub(super) fn is_always_forwarded(self) -> bool {
         matches!(
             self,

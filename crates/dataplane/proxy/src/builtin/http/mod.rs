@@ -1,16 +1,16 @@
 //! HTTP and WebSocket mode: balances requests, not connections. Serves HTTP/1.1 and HTTP/2 without
 //! TLS, distinguished by their first bytes.
 //!
-//! Requests received over HTTP/1.1 go to endpoints over HTTP/1.1 ([`h1`]). Requests received over
-//! HTTP/2 go to an endpoint in the version that it supports ([`h2`]). Both implement the client's
-//! and the endpoint's side of one [`exchange`].
+//! Requests received over HTTP/1.1 go to endpoints over HTTP/1.1 (module [`h1`]). Requests received
+//! over HTTP/2 go to an endpoint in the version that it supports (module [`h2`]). The request logic
+//! that both share is in [`exchange`].
 //!
 //! Connections of other protocols are relayed as in tcp mode ([`non_http`]).
 //!
-//! Informational responses (100, 103) pass. Clients share HTTP/1.1 connections to instances, but
-//! not HTTP/2 connections. After NTLM or Negotiate authentication, a connection to an instance
-//! serves only that client. Over HTTP/2, such authentication lasts for one request, so only
-//! Kerberos works.
+//! Informational responses (100, 103) are relayed. Clients share HTTP/1.1 connections to instances,
+//! but not HTTP/2 connections. After NTLM or Negotiate authentication, a connection to an instance
+//! serves only that client. For an HTTP/2 client, such authentication lasts for one request, so
+//! only Kerberos works.
 //!
 //! Any request with up to 64 KiB of body is retried if the instance reports by HTTP/2 that it has
 //! not processed it. If an instance responds before it has read the request, the [`upload`]
@@ -55,7 +55,8 @@ const LINGER_MAX: Duration = Duration::from_secs(8);
 /// Beginning of an HTTP/2 connection (RFC 9113, 3.4); no method of HTTP/1.1 begins like it.
 const PREFACE: &[u8] = b"PRI";
 
-/// Serves a client until either side ends the connection, or connections are cut off.
+/// Serves an HTTP client until either side closes the connection, or the proxy force-closes all
+/// connections.
 pub(super) async fn serve(
     client: TcpStream,
     caller: Caller,

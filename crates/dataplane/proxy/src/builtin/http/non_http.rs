@@ -76,8 +76,8 @@ pub(super) async fn serve_silent(
     None
 }
 
-/// Connects to an endpoint, and waits for its first bytes. Returns `None` if it fails or speaks
-/// HTTP.
+/// Connects to an endpoint, and waits for it to speak first. Returns `None` if the connection fails
+/// or the endpoint sends HTTP.
 async fn read_greeting(
     caller: Caller,
     port: &ServedPort,

@@ -1,10 +1,12 @@
 //! Retry policy for HTTP requests.
 //!
-//! If nothing of a request was sent, it is retried on the next endpoint; each endpoint is tried
-//! once. A request that was sent and lost is repeated if that is safe: it must be idempotent and
-//! have no body. If its connection was lost, it is repeated once, as it may be the cause. If its
-//! host has vanished, the other endpoints are tried as well: several hosts can lose their power
-//! together.
+//! A request that was not sent at all is retried on the next endpoint. Each endpoint is tried once.
+//!
+//! A request that was sent and got no response is retried only if it is idempotent and has no body:
+//! - If only the connection broke, the request is retried once, since it may have crashed the
+//!   instance.
+//! - If the endpoint's host stopped responding, all other endpoints are tried, since several hosts
+//!   can lose power together.
 //!
 //! A request that is safe to send again may also [wait](ClientWait) for an unresponsive host or for
 //! an instance.
@@ -144,7 +146,7 @@ pub(super) struct Attempts<'a> {
     pub(super) count: u32,
     /// Endpoints that could not be reached.
     tried: Vec<Destination>,
-    /// Endpoints that lost the request.
+    /// Endpoints to which the request was sent without getting a response.
     lost: Vec<Destination>,
     /// Whether the request has used up its one retry after a lost connection.
     was_repeated: bool,
@@ -181,7 +183,7 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Finds the instance that the client belongs to, if the route is sticky.
+    /// Reads the sticky-session cookie or header from the request, if the route is sticky.
     pub(super) fn read_affinity(&mut self, fields: &(impl RequestFields + ?Sized)) {
         self.sticky = self.port.stickiness().map(|stickiness| StickyRequest {
             affinity: stickiness.request_affinity(fields),
@@ -202,7 +204,8 @@ impl<'a> Attempts<'a> {
         }
         let cookie = sticky.stickiness.cookie_for(token, attributes);
         Some([
-            // A shared cache would give all its users the same instance.
+            // Keep shared caches from storing the cookie, which would pin all their users to one
+            // instance.
             ("cache-control", r#"private="set-cookie""#.into()),
             ("set-cookie", cookie.into()),
         ])
@@ -225,14 +228,14 @@ impl<'a> Attempts<'a> {
             .or_else(sticky)
             .or_else(|| pool.pick_for_request(&but_lost, self.now));
         if selected.is_none() && !self.lost.is_empty() {
-            // The connection was lost, not necessarily the endpoint: without an alternative it is
-            // tried again.
+            // Only a connection broke, and the endpoint itself may be fine. No other endpoint is
+            // left, so try it again.
             self.lost.clear();
             self.was_repeated = true;
             self.is_last_resort = true;
             selected = pool.pick_for_request(&self.tried, self.now);
         }
-        // The deadline limits only further attempts.
+        // The connect deadline applies only to retries, never to the first attempt.
         let is_late =
             self.count > 0 && self.now - self.started >= self.shared.limits.connect_deadline;
         let Some(selected) = selected.filter(|_| !is_late) else {
@@ -286,7 +289,8 @@ impl<'a> Attempts<'a> {
         if let (RetryableFailure::SilentHost(selected), RetryDecision::RetryAfterPause) =
             (failure, decision)
         {
-            // Only a new connection shows that the host is back without sending the request.
+            // Drop the pooled connections. A new connect shows whether the host is back, without
+            // the risk of losing the request.
             selected.upstream().h1_pool.clear();
             self.lost.clear();
         }
@@ -295,7 +299,7 @@ impl<'a> Attempts<'a> {
         }
         self.tried.clear();
         self.now = Instant::now();
-        // The wait does not count for the deadline.
+        // Restart the connect deadline, so that the wait does not count against it.
         self.started = self.now;
         true
     }

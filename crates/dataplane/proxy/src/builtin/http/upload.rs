@@ -27,9 +27,9 @@ use crate::builtin::{limits::Limits, tcp::copy::CopyError};
 /// Time after a response during which socket buffers may absorb data that the endpoint does not
 /// read.
 const BUFFERING_TIME: Duration = Duration::from_millis(250);
-/// An endpoint that reads this much after `BUFFERING_TIME` wants the body, so closing the
-/// connection counts as a failure. Servers that have no use for a body discard less before they
-/// close: Go's up to 256 KiB, and the JDK's 64 KiB.
+/// If an endpoint reads this many bytes after `BUFFERING_TIME`, it evidently wants the body, and
+/// closing the connection early counts as a failure. Servers that only discard a body read less
+/// before they close: Go's up to 256 KiB, the JDK's 64 KiB.
 const READING_BYTES_MIN: u64 = 1 << 20;
 
 /// How long an accepted upload may stall before a warning is logged. The upload is not aborted,
@@ -44,8 +44,8 @@ pub(super) fn is_success(status: u16) -> bool {
 
 /// Returns how long an upload may stall after the end of a response with this status.
 pub(super) fn stall_timeout(status: u16, limits: &Limits) -> Duration {
-    // Some clients read the response only after they have sent everything, and a rejection must not
-    // wait long.
+    // Use a short timeout after an error status: some clients read the response only after they
+    // have sent the whole body, and should learn of the error soon.
     if is_success(status) {
         limits.idle_timeout
     } else {
@@ -200,9 +200,9 @@ pub(super) struct UploadProgress {
     sent_bytes: AtomicU64,
     /// Whether the endpoint has announced that it may not read all of the body.
     may_be_declined: AtomicBool,
-    /// Whether the end of the client's half of the connection was forwarded to the endpoint.
+    /// Whether the client's half-close (EOF) was forwarded to the endpoint.
     pub(super) is_half_closed: AtomicBool,
-    /// Whether the client has waited for a while, and then closed its connection or its half.
+    /// Whether the client has closed or half-closed its connection after waiting for a while.
     pub(super) has_given_up: AtomicBool,
 }
 

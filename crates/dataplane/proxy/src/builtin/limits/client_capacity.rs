@@ -1,8 +1,8 @@
 //! Number of clients that the proxy serves at a time, derived from its file descriptors.
 //!
-//! A client takes two descriptors: its own connection, and one to an endpoint. Both are reserved
-//! before the client is served; further clients wait. An HTTP/2 client whose requests need several
-//! connections at a time takes as many permits.
+//! Each client needs two descriptors: one for its own connection and one for the endpoint. A
+//! semaphore permit reserves both before the client is served; clients without a permit wait. An
+//! HTTP/2 client needs one permit for each endpoint connection that it uses concurrently.
 
 use std::sync::{
     Arc,

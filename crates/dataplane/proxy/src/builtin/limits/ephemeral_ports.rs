@@ -21,8 +21,9 @@ const CACHE_TTL: Duration = Duration::from_secs(10);
 pub(in crate::builtin) struct PortRange {
     /// Number of its ports that are not reserved.
     pub(in crate::builtin) count: usize,
-    /// Ports that the proxy may choose itself: the odd ones of the last quarter. Linux prefers even
-    /// ports for connections, and Docker publishes ports from the beginning of the range.
+    /// Source ports that the proxy may bind explicitly: the odd ports in the last quarter of the
+    /// range. Conflicts are least likely there, since Linux prefers even ports for connections and
+    /// Docker publishes ports from the start of the range.
     pub(in crate::builtin) explicit_source_ports: Vec<u16>,
 }
 

@@ -1,10 +1,10 @@
 //! Limits the UDP sessions of a proxy: those of its own clients, and those tunnelled from other
 //! hosts.
 //!
-//! A UDP client does not signal when it is done, so most sessions just wait for their timeout, each
-//! holding a descriptor and a port. They get at most half of the proxy's permits and half of the
-//! host's ephemeral ports. Beyond that, a new session evicts the longest-idle one at the address
-//! with the most sessions, so a flood evicts only sessions of its own service.
+//! UDP has no close, so most sessions just wait for their timeout, each holding a descriptor and a
+//! port. Sessions may use at most half of the proxy's client permits and half of the host's
+//! ephemeral ports. Beyond that, a new session evicts the longest-idle session of the destination
+//! that has the most sessions. A flood therefore evicts only sessions of the flooded service.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -46,8 +46,8 @@ pub(in crate::builtin) struct SessionSlot {
 struct SessionActivity {
     /// Time of the last datagram.
     last_used: AtomicU64,
-    /// Time under which the session is indexed in its group. It catches up with `used` only during
-    /// the search for the oldest session, so that a datagram needs no lock.
+    /// Time under which the session is indexed in its group. It is updated to `last_used` only
+    /// during the search for the oldest session, so that relaying a datagram needs no lock.
     indexed_at: AtomicU64,
     evicted: CancelFlag,
 }
@@ -83,8 +83,8 @@ impl SessionBudget {
         let count_max = (capacity.max().min(ports.count) / SHARE).max(1);
         let mut table = lock(&self.table);
         let free = (table.count < count_max).then(|| capacity.permits.clone().try_acquire_owned());
-        // A permit is for two descriptors, so the evicted session may close its socket a moment
-        // later.
+        // Take the evicted session's permit at once. A permit covers two descriptors, so it does no
+        // harm that the old socket closes a moment later.
         let permit = free.and_then(Result::ok).or_else(|| table.evict())?;
         let (time, number) = (self.time(now), table.next_number);
         let usage = Arc::new(SessionActivity {

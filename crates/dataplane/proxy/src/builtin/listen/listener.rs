@@ -80,7 +80,7 @@ impl Listener {
         listener
     }
 
-    /// Returns a paused listener for the socket of a stand-in.
+    /// Returns a paused listener for a socket received from a stand-in container.
     #[cfg(target_os = "linux")]
     pub(in crate::builtin) fn for_stand_in(
         socket: OpenSocket,
@@ -282,15 +282,16 @@ impl ClientAcceptor {
                 Ok(client) => tokio::select! {
                     biased;
                     permit = acquire_client_permit(self.port.address, &self.shared) => self.serve(client, permit),
-                    // The client is already accepted, so the next proxy could not serve it.
+                    // Serve this client even without a permit: it is already accepted, so the next
+                    // proxy cannot take it over.
                     () = &mut stopped => return self.serve(client, None),
                 },
             }
         }
     }
 
-    /// Accepts the connections in the listen queue before the socket closes, which would reset
-    /// them. Asks the kernel, because the runtime may not know of the last ones yet.
+    /// Accepts the connections in the listen queue, since closing the socket would reset them.
+    /// Calls `accept` directly, because tokio may not have noticed the latest ones yet.
     fn accept_waiting(&self, socket: &TcpListener) {
         for _ in 0..BACKLOG {
             let Some(client) = accept_now(socket) else {
@@ -301,8 +302,9 @@ impl ClientAcceptor {
     }
 
     fn serve(&self, client: (TcpStream, SocketAddr), permit: Option<OwnedSemaphorePermit>) {
-        // All steered sockets share one port number. Reset clients that connected to that number
-        // directly, or were meant for another socket that has since closed.
+        // All sockets that get their clients by BPF steering share one port number. Reset a client
+        // that connected to that number directly, or that was meant for another socket which has
+        // since closed.
         if self.intake == Intake::Steered && client.0.local_addr().ok() != Some(self.port.address) {
             return reset(client.0);
         }
@@ -348,7 +350,7 @@ fn start_connection(
     let tasks = &shared.connections;
     let port = port.clone();
     let shared = shared.clone();
-    // One type of task per mode, each only as large as it has to be.
+    // Each proxy mode has its own future type, so that a task is no larger than its mode requires.
     Some(match port.mode() {
         ProxyMode::Tcp => tasks.spawn(async move {
             serve_tcp(client, caller, &[], &port, &open.meter, &shared).await;

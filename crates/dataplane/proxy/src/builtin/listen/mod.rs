@@ -1,6 +1,6 @@
-//! The listening side of ServicePorts: [`port_table`] decides which sockets exist,
-//! [`socket_opener`] opens them and configures the kernel, and a [`listener`] accepts the clients
-//! of one socket.
+//! The listening side of ServicePorts. The module [`port_table`] decides which sockets exist,
+//! [`socket_opener`] opens them and configures the kernel, and [`listener`] accepts the clients of
+//! one socket.
 
 pub(super) mod listener;
 pub(super) mod port_table;

@@ -1,8 +1,9 @@
 //! The ServicePorts of the built-in proxy with their listeners. All sockets open and close here, a
 //! batch at a time.
 //!
-//! When a port changes its interception mode, the new socket is opened first, then the kernel is
-//! reconfigured, and then the old socket accepts its last clients. So no client is refused.
+//! The interception mode of a port (direct bind, BPF steering or nftables redirect) can change
+//! without refusing any client. First the new socket is opened, then the kernel is reconfigured,
+//! and finally the old socket accepts its last clients.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,9 +26,9 @@ use crate::builtin::{
     udp::ServiceSocket,
 };
 
-/// How long a port that has lost its route keeps responding with 503, or in tcp mode refusing
-/// clients. Usually its service is being restarted, and a local process on the same port number
-/// must not get the clients meanwhile.
+/// How long the proxy keeps a port after its route is removed. Meanwhile it responds with 503, or
+/// refuses clients in tcp mode. Usually the service is just restarting, and a local process on the
+/// same port number must not get its clients.
 const VACANT_HOLD: Duration = Duration::from_secs(60);
 /// Time for the TCP handshakes in progress on a socket to finish, after the kernel has switched to
 /// another socket.
@@ -53,7 +54,7 @@ pub(in crate::builtin) struct PortTable {
     shared: Arc<ProxyState>,
     opener: SocketOpener,
     entries: BTreeMap<PortKey, PortEntry>,
-    /// See [`Routes::vacant`].
+    /// Ports whose service has no instance to route to: see [`Routes::vacant`].
     vacant: Arc<BTreeMap<PortKey, PortPlacement>>,
     /// Ports in tcp mode that are no longer in the routes, each with the time of its removal.
     held: BTreeMap<PortKey, (PortPlacement, Instant)>,
@@ -205,16 +206,16 @@ impl PortTable {
                     self.held.insert(*key, (*placement, Instant::now()));
                 }
             }
-            // A port that is now vacant but still responds with 503 has passed to a service in tcp
-            // mode, so close it.
+            // Close ports that still respond with 503 for their former HTTP service, but now belong
+            // to a tcp-mode service without instances.
             gone.extend(
                 self.vacant
                     .keys()
                     .filter(|key| self.entries.contains_key(key)),
             );
         }
-        // A proxy without a predecessor starts with empty routes numbered 0, which do not count as
-        // the first.
+        // Routes numbered 0 are only the empty placeholder that a new proxy starts with, so they do
+        // not count as the first routes.
         let is_first = !self.opener.has_synced_kernel && routes.number > 0;
         if is_first || are_vacancies_new || !unplaced.is_empty() || !gone.is_empty() {
             changed.extend(&gone);
@@ -274,7 +275,8 @@ impl PortTable {
             return false;
         };
         let is_http = entry.port.mode() != ProxyMode::Tcp;
-        // Connections in the listen queue of a port in tcp mode still need an endpoint.
+        // Clear the endpoints of HTTP and UDP ports only. In tcp mode, connections in the listen
+        // queue still need an endpoint.
         if is_http || key.0 == Protocol::Udp {
             entry.port.vacate(Instant::now());
         }
@@ -303,8 +305,8 @@ impl PortTable {
         Some(Listener::start(socket, intake, port, &self.shared))
     }
 
-    /// Gives the `unplaced` ports the sockets that their placements require, and closes the ports
-    /// that are `gone`.
+    /// Opens or replaces the sockets of the `unplaced` ports to match their required interception
+    /// mode, and closes the ports in `gone`.
     async fn reconcile_sockets(&mut self, unplaced: &[PortKey], gone: &BTreeSet<PortKey>) {
         let mut replaced = Vec::new();
         for key in unplaced {
@@ -338,8 +340,8 @@ impl PortTable {
                 placement => placement.preferred() == Some(Intake::Steered),
             });
         }
-        // Wait only if steering has changed: in other cases a container may be about to start, and
-        // needs the port number immediately.
+        // Wait for TCP handshakes in progress only if BPF steering has changed. Otherwise close at
+        // once, since a container that is about to start may need the port number.
         if has_steering_changed {
             tokio::time::sleep(HANDSHAKE_GRACE).await;
         }
@@ -436,9 +438,11 @@ impl PortTable {
         }
     }
 
-    /// Returns the sockets to pass to the next proxy. That proxy opens its own steered sockets and
-    /// redirected TCP sockets, and released versions also their own redirected UDP sockets. So this
-    /// proxy keeps serving all of those until [`Self::close_all`].
+    /// Returns the sockets to pass to the next proxy.
+    ///
+    /// Steered sockets and redirected TCP sockets are not passed, since the next proxy opens its
+    /// own. Older releases also open their own redirected UDP sockets. This proxy therefore keeps
+    /// serving all three kinds until [`Self::close_all`].
     pub(in crate::builtin) async fn hand_over(&mut self) -> Listeners {
         let mut listeners = Listeners::default();
         for ((_, number), entry) in &mut self.entries {
@@ -468,7 +472,8 @@ impl PortTable {
         listeners
     }
 
-    /// Leaves the redirected ports to the next proxy, which may have no nftables table of its own.
+    /// Removes this proxy's nftables redirects, so that clients reach the next proxy even if that
+    /// has no redirect table.
     pub(in crate::builtin) async fn release_redirects(&mut self) {
         self.opener.redirects.release().await;
     }

@@ -1,7 +1,8 @@
-//! Sockets of ServicePorts, and the three ways in which clients reach them: see [`Intake`].
+//! Opens the sockets of ServicePorts. Clients reach a socket in one of three interception modes
+//! ([`Intake`]): it is bound to the port directly, a BPF program steers them to it, or nftables
+//! redirects them to it.
 //!
-//! A [`PortPlacement`] names the preferred interception mode, and the fallback if the kernel does
-//! not support steering.
+//! A [`PortPlacement`] names the preferred mode, and the fallback for kernels without BPF steering.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,7 +32,8 @@ pub(super) struct SocketOpener {
     steering: SteeringState,
     pub(super) redirects: Redirects,
     /// Whether this proxy has configured the kernel for its ports. Until then, the nftables tables
-    /// of a killed proxy stay, and keep other processes from getting its clients.
+    /// that a killed proxy left behind stay in place, so that no other process gets the services'
+    /// clients.
     pub(super) has_synced_kernel: bool,
 }
 
@@ -81,8 +83,8 @@ impl SocketOpener {
         let opened = match intake {
             Intake::Direct => self.bind(protocol, number),
             Intake::Redirected => {
-                // Connection tracking keeps the NAT entry of a UDP sender, so prefer the previous
-                // port number.
+                // Prefer the port number of the previous redirect target: conntrack entries of
+                // existing UDP senders still point to it.
                 let former = self.redirects.last_target(port).unwrap_or(0);
                 self.bind(protocol, former)
                     .or_else(|_| self.bind(protocol, 0))
@@ -167,12 +169,13 @@ impl SocketOpener {
         }
     }
 
-    /// Steers no further connection.
+    /// Detaches the BPF steering program, so that no further connection is steered to this proxy.
     pub(super) fn end_steering(&mut self) {
         self.steering = SteeringState::Unavailable;
     }
 
-    /// Returns the steering, and attaches it on first use.
+    /// Returns the BPF steering program, which is attached on first use; `None` if it is
+    /// unavailable.
     fn steering(&mut self) -> Option<&mut Steering> {
         if matches!(self.steering, SteeringState::Unneeded) {
             self.steering = match Steering::attach(self.bind) {

@@ -8,10 +8,10 @@ use std::{
 
 use super::call_meter::Meter;
 
-/// Time without a response from which readings report a request as waiting.
+/// Time without a response after which the metrics report a request as still waiting.
 const OVERDUE_AFTER: Duration = Duration::from_secs(1);
-/// A client that closes its half within this time after its request has merely finished sending, as
-/// netcat does. One that closes later has given up.
+/// A client that half-closes its connection within this time after its request has merely finished
+/// sending, as netcat does. A later half-close means that it has given up.
 pub(in crate::builtin) const HALF_CLOSE_WITHIN: Duration = Duration::from_millis(50);
 
 /// A request or a connection. One that is dropped without a response has failed: its client has
@@ -112,13 +112,13 @@ impl<'a> Call<'a> {
         self.stage = Stage::Over;
     }
 
-    /// Ends the call without an error of the service, unless it has had one.
+    /// Ends the call. It counts as a success unless an error was already recorded.
     pub(in crate::builtin) fn finish(&mut self) {
         self.end_overdue();
         self.stage = Stage::Over;
     }
 
-    /// Records the time for which the client has waited, if it still does.
+    /// Records the response time, if the client was still waiting.
     pub(in crate::builtin) fn end_wait(&mut self, now: Instant) {
         self.end_overdue();
         if self.stage != Stage::Waiting {

@@ -1,5 +1,5 @@
-//! Counts of the calls of one source, or to one instance. [`crate::builtin::meter_registry`] keeps
-//! and reads them.
+//! Counters of the calls (requests or connections) from one source, or to one instance.
+//! [`crate::builtin::meter_registry`] stores and reads them.
 
 use std::{
     collections::BTreeMap,

@@ -1,5 +1,5 @@
-//! Counters that connections and requests update. Ports and endpoints own them; the counters do not
-//! refer back.
+//! Counters that connections and requests update. Ports and endpoints own their counters, and the
+//! counters hold no references to them.
 
 pub(super) mod call;
 pub(super) mod call_meter;

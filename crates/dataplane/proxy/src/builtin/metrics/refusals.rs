@@ -1,6 +1,9 @@
-//! Counts the connections that a stand-in refuses. They reach no socket, so only the kernel counts
-//! them: in a network namespace without an open port, every TCP reset sent is a refused connection.
-//! Reading that counter needs no privilege, and works with stand-ins of all versions.
+//! Counts the connections that are refused at a stand-in (a container that represents a project's
+//! service on this host).
+//!
+//! These connections reach no socket, so only the kernel counts them: in a network namespace
+//! without an open port, every TCP reset sent is a refused connection. Reading that counter needs
+//! no privilege, and works with stand-ins of all versions.
 
 use std::{fs, os::unix::fs::MetadataExt as _, path::PathBuf};
 

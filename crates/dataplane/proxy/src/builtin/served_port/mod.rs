@@ -94,7 +94,8 @@ impl ServedPort {
         self.is_closed.store(is_closed, Relaxed);
     }
 
-    /// Closes the port permanently. Retires its endpoints, since no later route update would do so.
+    /// Closes the port permanently. Also marks its endpoints as removed from the routes, since no
+    /// later route update would do so.
     pub(super) fn retire(&self) {
         self.set_closed(true);
         self.pool.retire();
@@ -145,7 +146,7 @@ impl ServedPort {
             *residence = endpoint.residence.max(*residence);
         }
         let mut holders = HashMap::new();
-        // The weight 0 marks the reserve.
+        // Weight 0 marks reserve endpoints, which are selected only when no other one responds.
         let reserve = route.reserve.iter().map(|endpoint| (endpoint, 0));
         let endpoints = route.endpoints.iter();
         let endpoints = endpoints.map(|endpoint| (endpoint, endpoint.weight));
@@ -179,7 +180,8 @@ impl ServedPort {
         let identity = |destination| {
             let endpoint: &Endpoint = holders[&destination];
             let token = balancing.map(|_| endpoint.token());
-            // Prefer the instance's own close signal, which also fires when the home moves.
+            // Prefer the instance's own close signal to that of its data home, since it also fires
+            // when the data moves to another host.
             let own = token.filter(|_| balancing.is_some_and(|balancing| balancing.closes));
             InstanceIdentity {
                 token: token.unwrap_or(0),
@@ -195,7 +197,8 @@ impl ServedPort {
             if let Some(endpoint) = holders.get(&upstream.destination) {
                 upstream.set_instance(InstanceName::from_endpoint(route, endpoint));
                 let mut silent = route.silent.iter();
-                // No client waits for a container of this host.
+                // Ignore primary/standby roles for a local container: they only delay connections
+                // after a network outage, which cannot affect it.
                 let has_roles = has_roles && upstream.destination.residence.is_none();
                 let is_silent = silent.any(|other| other.hostname == endpoint.hostname);
                 upstream

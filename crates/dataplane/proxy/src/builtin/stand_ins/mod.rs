@@ -2,13 +2,14 @@
 //! the service's ports in its own network namespace and passes the sockets to this proxy, which
 //! serves them like service ports.
 //!
-//! The stand-in keeps its sockets. So a hand-over passes none: the old proxy hangs up, the
-//! stand-ins connect to the new one, and clients wait in the sockets meanwhile.
+//! A stand-in keeps its own copy of each socket, so a proxy upgrade need not pass these sockets on.
+//! The old proxy disconnects, the stand-ins connect to the new one, and clients wait in the listen
+//! queues meanwhile.
 //!
 //! An additional port lets Prometheus scrape individual instances: see [`prometheus_port`].
 //!
-//! These ports need no access control, since only the containers in the networks of a stand-in and
-//! this host reach them.
+//! These ports need no access control, since only this host and the containers in the stand-in's
+//! networks can reach them.
 
 mod prometheus_port;
 mod services;
@@ -127,7 +128,8 @@ impl StandIns {
         }
     }
 
-    /// Leaves new clients to the next proxy. Open connections go on.
+    /// Stops accepting clients at the stand-ins' ports, so that the next proxy gets them. Open
+    /// connections continue.
     pub(super) async fn close(&mut self) {
         self.socket_state = SocketState::Awaited;
         self.sessions.stop.cancel();

@@ -1,13 +1,13 @@
 //! The scrape port of a stand-in: serves Prometheus HTTP service discovery for the instances of its
 //! service, and proxies scrapes to them.
 //!
-//! `GET /targets` lists the instances. Each target has the address that the client connected to,
-//! and a query parameter that names the instance. So the path, parameters and credentials of a
-//! scrape stay those of the user's job. The port reaches only the stand-in's own service, so the
-//! stand-in's networks still determine who may call it.
+//! `GET /targets` lists the instances. Every target has the address of this port, plus a query
+//! parameter that selects the instance. A scrape thus keeps the path, parameters and credentials
+//! that the user's Prometheus job sets. Only instances of the stand-in's own service are reachable,
+//! so the stand-in's Docker networks still control access to them.
 //!
-//! A connection carries one request. Prometheus would reuse it for any other target at the same
-//! address.
+//! Each connection carries only one request. Otherwise Prometheus would reuse it for other targets,
+//! which all have the same address.
 //!
 //! Source: <https://prometheus.io/docs/prometheus/latest/http_sd/>.
 
@@ -166,7 +166,8 @@ fn target_name(target: &ScrapeTarget) -> String {
     format!("{}/{}:{}", target.hostname, target.id, target.port)
 }
 
-/// Value of [`PARAMETER`]. It needs no escapes, whatever the name of the host.
+/// Returns the value of the query parameter [`PARAMETER`] that selects `target`. It never needs URL
+/// escaping, whatever the host name.
 fn token(target: &ScrapeTarget) -> String {
     let instance = routes::instance_token(&target.hostname, &target.id);
     format!("{instance:x}-{}", target.port)

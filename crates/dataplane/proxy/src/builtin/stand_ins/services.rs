@@ -28,7 +28,8 @@ pub(super) struct StandInServices {
 #[derive(Debug, Default)]
 struct StandInService {
     stand_ins: usize,
-    /// Other services that share a name with this one: see `Message::Hello`.
+    /// Other services that clients reach under the same network name as this one: see
+    /// `Message::Hello`.
     partners: Vec<String>,
     interruption: Arc<Notify>,
     ports: Vec<(PortKey, Arc<ServedPort>)>,
@@ -68,7 +69,7 @@ impl StandInServices {
         }
     }
 
-    /// Whether the cluster has a project.
+    /// Returns whether the routes contain any service of a project.
     pub(super) fn has_routes(&self) -> bool {
         !self.routes_tx.borrow().is_empty()
     }
@@ -101,7 +102,8 @@ impl StandInServices {
 
     pub(super) fn descriptors(&self) -> usize {
         let by_name = lock(&self.by_name);
-        // Each stand-in also has its channel and its scrape port.
+        // Each stand-in takes two more descriptors: its control connection and its Prometheus
+        // scrape port.
         by_name
             .values()
             .map(|service| service.stand_ins * (2 + service.ports.len()))
@@ -159,15 +161,16 @@ impl Registration {
         }
     }
 
-    /// Returns a port of the service, which follows its route from now on.
+    /// Returns a port of the service. Route updates are applied to it from now on.
     pub(super) fn port(&self, key: PortKey) -> Arc<ServedPort> {
         let mut by_name = lock(&self.services.by_name);
         let ports = &mut by_name.entry(self.name.clone()).or_default().ports;
         if let Some((_, port)) = ports.iter().find(|(other, _)| *other == key) {
             return port.clone();
         }
-        // The socket is in another network namespace. With the unspecified address, the port would
-        // mistake connections to this host for loops.
+        // Use the loopback address as a placeholder, since the real socket is in another network
+        // namespace. With the unspecified address, loop detection would reject connections to
+        // endpoints on this host.
         let port = Arc::new(ServedPort::new((Ipv4Addr::LOCALHOST, key.1).into()));
         apply_route(&self.routes_rx.borrow(), &self.name, key, &port);
         ports.push((key, port.clone()));

@@ -1,9 +1,10 @@
-//! Connection to one stand-in: gets its sockets, and accepts their clients unless these are to wait
-//! for an instance.
+//! Session with one stand-in container: receives its listening sockets, and accepts their clients
+//! unless those have to wait for an instance.
 //!
-//! A port opens when an instance first serves it, so `nc -z db 5432` waits as it does on a single
-//! host. It stays open through a deploy or a move, and closes when its clients' wait has timed out.
-//! Meanwhile it completes no TCP handshake, so a loop around `nc -z` keeps waiting.
+//! A port opens when an instance first serves it, so `nc -z db 5432` fails until then, as on a
+//! single host. The port stays open during a deploy or a move, and closes when its clients' wait
+//! has timed out. While no instance serves it, it completes no TCP handshake, so a loop around `nc
+//! -z` keeps waiting.
 
 use std::{
     io,
@@ -105,13 +106,13 @@ pub(super) async fn serve(
     session.stop_scrapes().await;
     if let Some(Err(error)) = &outcome {
         tracing::debug!(service = session.service.name, %error, "a stand-in has ended");
-        // The stand-in's network namespace disappears with it, and after that no client would learn
-        // that its connection is dead. A stand-in that is stopped waits for this proxy. After a
-        // kill, the Docker daemon removes the network within milliseconds.
+        // Close the connections before the stand-in's network namespace disappears, since clients
+        // could not be notified afterwards. A stand-in that is stopped normally waits for this
+        // proxy. After a kill, Docker removes the network within milliseconds.
         if session.channel.is_closed() {
-            // On a single host, killing the container with the service's name closes its
-            // connections. Here they may run through another stand-in of the service, so close
-            // those too. A normal stop leaves them alone, since it is part of every move.
+            // On a single host, killing a service's container closes its connections. Do the same
+            // here, also for connections through other stand-ins of the service. A normal stop
+            // leaves those open, because every move of a service stops a stand-in.
             session.service.interruption.notify_waiters();
             session.tether.close_after(Duration::ZERO).await;
         } else {
@@ -195,8 +196,8 @@ impl StandInSession {
                     self.request_socket(*port).await?;
                 }
             }
-            // Open the scrape port only once there are targets, since the service may turn out to
-            // use its number. It then stays open, even to serve an empty list.
+            // Open the Prometheus scrape port only once there are targets, since the service may
+            // turn out to need that port number itself. It then stays open, even with no targets.
             if has_targets {
                 self.request_socket(self.scrape_port).await?;
             }
@@ -206,7 +207,8 @@ impl StandInSession {
             }
             if self.can_close {
                 self.close_unserved(&service, &routes, now).await?;
-                // Only a stand-in with `can_close` undoes this when its proxy exits.
+                // Delay new connects only for a stand-in with `can_close`: older ones would not
+                // undo the delay when this proxy exits.
                 self.ports.iter_mut().for_each(StandInPort::delay_connects);
             }
             if let Some(refusals) = &refusals {
@@ -214,7 +216,8 @@ impl StandInSession {
             }
             wait_end = (service.availability == Availability::Down)
                 .then(|| wait_end.unwrap_or(now + ACCEPT_WAIT_MAX));
-            // If neither message is due, the stand-in keeps its current health status.
+            // Send `Routed` if the service has an instance, or `Down` once the wait has timed out.
+            // Otherwise the stand-in keeps its current health status.
             let verdict = match service.availability {
                 Availability::Routed => Some(Message::Routed),
                 _ => wait_end.filter(|end| *end <= now).map(|_| Message::Down),
@@ -279,7 +282,8 @@ impl StandInSession {
         Ok(!targets.is_empty())
     }
 
-    /// Leaves the clients of the scrape port to its next server. Returns whether the port was open.
+    /// Stops the server on the Prometheus scrape port; new clients queue in the socket for the next
+    /// one. Returns whether the port was open.
     async fn stop_scrapes(&mut self) -> bool {
         let Some(server) = self.scrape_server.take() else {
             return false;
@@ -293,8 +297,8 @@ impl StandInSession {
     /// Closes the ports whose clients' wait has timed out. An announced port stays open if it can
     /// respond with 503, or is a UDP port.
     ///
-    /// If two services share a name, a refused client moves on to the other address. So clients do
-    /// not wait at all while the other service serves the port.
+    /// If two services share a network name, a refused client tries the other service's address. So
+    /// while the other service serves the port, this one closes it without any wait.
     async fn close_unserved(
         &mut self,
         service: &NamedService,

@@ -43,8 +43,8 @@ use crate::{
 #[derive(Debug, Clone, Copy)]
 pub(in crate::builtin) struct Caller {
     pub(in crate::builtin) address: SocketAddr,
-    /// Whether the connection has passed the access check of a private route. Other routes do not
-    /// check clients.
+    /// Whether the client has passed the access check of a private route. Other routes have no such
+    /// check.
     pub(in crate::builtin) is_admitted: bool,
 }
 
@@ -177,7 +177,8 @@ pub(in crate::builtin) async fn connect(
     while start.elapsed() < limits.connect_deadline
         && let Some(selected) = port.pick(affinity, &tried)
     {
-        // After each selection, so that no retry reaches an instance that has become private.
+        // Check access after each selection, so that no retry reaches an instance that has become
+        // private meanwhile.
         if !caller.may_proceed(port, shared) {
             return Err(ConnectFailure { last_tried: None });
         }
@@ -233,8 +234,8 @@ pub(in crate::builtin) async fn dial(
             .map(Link::Tcp),
         };
         match attempt {
-            // Without a free descriptor no other endpoint could be reached either, so wait for this
-            // one.
+            // Out of file descriptors: another endpoint would fail too, so wait for a free
+            // descriptor and retry this one.
             Err(error) if is_exhaustion(&error) && waited < limits.connect_deadline => {
                 shared.wait_for_descriptor().await;
                 waited += SHORTAGE_BACKOFF;
@@ -243,8 +244,8 @@ pub(in crate::builtin) async fn dial(
         }
     };
     let now = Instant::now();
-    // A slow connect may mean just one lost packet. If the routes have changed too, this host was
-    // probably partitioned from the network.
+    // A slow connect alone may be just one lost packet. If the endpoint is also new or has left the
+    // routes, this host was probably partitioned from the network.
     if now - began >= SLOW_CONNECT && (was_untried || selected.upstream().is_retired()) {
         silence.note_connect(false, now);
     }
@@ -283,8 +284,8 @@ fn record_connect_failure(error: &io::Error, selected: &SelectedEndpoint, port: 
     }
 }
 
-/// Connects to an instance without a tunnel. Fails if its container has gone, whoever has the
-/// address now.
+/// Connects to an instance without a tunnel. Fails if the instance's container is gone, even if
+/// another container has its IP address now.
 pub(in crate::builtin) async fn connect_directly(
     instance: &Upstream,
     shared: &ProxyState,
@@ -309,8 +310,8 @@ fn create_socket(instance: &Upstream, shared: &ProxyState) -> io::Result<(TcpSoc
         address, residence, ..
     } = instance.destination;
     let (socket, address) = tcp_socket(address, shared.namespaces.get(address.ip()))?;
-    // Checking before the connect avoids waiting on an unused address, and spares its next owner an
-    // empty connection.
+    // Check that the container still has its address before connecting. That avoids a timeout on an
+    // unused address, and an empty connection to another container.
     address_ownership::verify_ownership(residence, &socket)?;
     address_ownership::bind_to_bridge(residence, &socket, address);
     Ok((socket, address))

@@ -1,9 +1,9 @@
 //! Copies bytes between two sockets in both directions. Each direction ends on its own.
 //!
-//! An idle connection costs no buffer: a chunk is read into a per-thread buffer and written at
-//! once. Only the part that the receiver does not accept is kept, until it does. So a slow receiver
-//! slows its sender down, and 65,536 idle connections need no gigabytes. While a sender is ahead,
-//! its bytes are not copied at all where the system supports it (`splice`).
+//! An idle connection holds no buffer: a chunk is read into a per-thread buffer and written at
+//! once. Only the part that the receiver does not accept yet is kept. This gives backpressure, and
+//! keeps memory use low even with 65,536 idle connections. While a sender has more data ready,
+//! `splice` moves it without copying, where the system supports that.
 
 #[cfg(target_os = "linux")]
 mod splice;
@@ -133,9 +133,9 @@ impl ResponseWait {
 /// Copies until both sides have closed their half, or until either fails. There is no time limit,
 /// except for the loss of the endpoint's host.
 ///
-/// The `call` fails if the endpoint breaks the connection, or if the client gives up and the
-/// endpoint does not react. A receiver of one-way traffic never responds either, but it closes when
-/// its client does.
+/// The `call` counts as failed if the endpoint breaks the connection, or if the client gives up and
+/// the endpoint neither responds nor closes. (An endpoint that only receives data never responds,
+/// but it does close when its client does.)
 ///
 /// # Errors
 /// The first failure of either direction. The other direction is then interrupted in the middle.
@@ -217,8 +217,8 @@ async fn detect_host_loss(endpoint: Socket<'_>, upstream: &Upstream) -> io::Resu
     Err(ErrorKind::TimedOut.into())
 }
 
-/// Copies until EOF, and then forwards the EOF unless the connection `is_broken`: once a write has
-/// reported a reset, a read sees a plain EOF.
+/// Copies until EOF, and then forwards the EOF. If the connection `is_broken`, the EOF is not
+/// forwarded: after a write has reported a reset, reads return a false EOF.
 async fn copy_one_way(
     from: Socket<'_>,
     to: Socket<'_>,

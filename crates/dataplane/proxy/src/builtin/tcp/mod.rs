@@ -1,5 +1,5 @@
-//! Mode tcp: a [`connection`] connects to an endpoint, and [`copy`] relays its bytes. HTTP mode
-//! uses both too, for connecting and for upgrades.
+//! TCP mode: the module [`connection`] connects to an endpoint, and [`copy`] relays the bytes. HTTP
+//! mode uses them too, for connecting and for protocol upgrades.
 
 pub(super) mod connection;
 pub(super) mod copy;

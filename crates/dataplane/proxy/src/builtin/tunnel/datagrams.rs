@@ -1,9 +1,10 @@
 //! UDP sessions multiplexed over a tunnel stream. All sessions with one instance share a stream, so
 //! a session needs no connection of its own.
 //!
-//! A message is a session's number (4 bytes), a length (2 bytes), and a datagram. The length
-//! [`CLOSE`] stands for no datagram: the client ends the session, or the server reports that the
-//! instance refuses it. Datagrams that find a full queue are dropped, as by any router.
+//! A message consists of a session number (4 bytes), a length (2 bytes) and a datagram. A message
+//! with the special length [`CLOSE`] has no datagram. From the client it ends the session; from the
+//! server it reports that the instance refuses the session. Datagrams are dropped when the queue is
+//! full.
 
 use std::{
     collections::HashMap,
@@ -204,10 +205,10 @@ impl DatagramStream {
         }
     }
 
-    /// When a firewall has dropped its state for this stream, moves new sessions, and those without
-    /// a reply yet, to another stream. The other sessions would lose their socket at the instance,
-    /// so they stay until the stream fails: the outage may be temporary. Completes if no session is
-    /// left.
+    /// Handles a firewall that has forgotten this stream's connection and drops its packets. New
+    /// sessions, and sessions without a reply yet, move to another stream. The others stay until
+    /// the stream fails, because moving would lose their socket at the instance and the outage may
+    /// be temporary. Completes if no session is left.
     async fn migrate_if_blackholed(&self, stream: &TunnelStream, tunnels: &Tunnels) {
         loop {
             self.sent.notified().await;
@@ -221,7 +222,8 @@ impl DatagramStream {
                 sessions.retain(|_, session| session.has_reply);
             }
             if sessions.take_if(|sessions| sessions.is_empty()).is_some() {
-                // The datagrams are sent again, and must not arrive twice.
+                // Reset the connection: its datagrams are resent on another stream, and must not
+                // arrive twice.
                 return stream.channel().force_close();
             }
         }

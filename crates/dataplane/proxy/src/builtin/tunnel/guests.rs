@@ -1,6 +1,6 @@
-//! Tunnels of guests. A member lets a guest use the ports of its services until the guest's
-//! invitation expires. A guest moves between networks, so its connections may silently stop working
-//! and have to be rechecked.
+//! Tunnels of guests. A guest is an invited machine that is not a cluster member; it may use the
+//! services' ports until its invitation expires. A guest may move between networks, so its
+//! connections can silently stop working and have to be rechecked.
 
 use std::{
     sync::{Arc, Weak},
@@ -28,8 +28,8 @@ pub(super) fn valid_guest(settings: &routes::Tunnels, guest: Fingerprint) -> Opt
 }
 
 impl Tunnels {
-    /// Returns whether the client of a connection may use the port with this tag. Only guests are
-    /// forwarded to other hosts.
+    /// Returns whether the peer of `channel` may open a stream to the instance port that `tag`
+    /// identifies. Only guests may use targets on other hosts.
     pub(in crate::builtin) fn may_use(&self, channel: &TlsChannel, tag: u64) -> bool {
         let settings = lock(&self.settings).clone();
         let PeerIdentity::Guest(guest) = lock(&channel.peer).identity else {

@@ -1,8 +1,8 @@
-//! Limits on the handshakes of other hosts.
+//! Limits the number of concurrent inbound TLS handshakes.
 //!
-//! Until it completes, the handshake of a distant host looks like that of an unknown peer that will
-//! never finish. So while all slots are taken, a new connection waits, unless it can evict a
-//! handshake that a working host would not produce: see [`SlotTable::victim`].
+//! A slow handshake of a distant host cannot be told from one that will never finish, so handshakes
+//! are not simply evicted by age. While all slots are taken, a new connection waits, unless a
+//! running handshake behaves as no working host would: see [`SlotTable::victim`].
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -24,8 +24,9 @@ use crate::lock;
 /// Time without progress after which a handshake may be evicted: longer than a round trip between
 /// any two hosts.
 const STALL_TIME: Duration = Duration::from_secs(1);
-/// Number of handshakes from one address beyond which they may be evicted. Twice a host's own
-/// limit, since it starts new handshakes while the last messages of earlier ones are in flight.
+/// If one IP address has more concurrent handshakes than this, they may be evicted. Twice the
+/// outbound limit of a host, since a host starts new handshakes while the last messages of earlier
+/// ones are still in flight.
 const PER_ADDRESS_MAX: usize = 2 * RUNNING_MAX;
 
 #[derive(Debug, Default)]
@@ -71,7 +72,8 @@ impl HandshakeSlots {
         }
     }
 
-    /// Waits for a slot, at most for [`STALL_TIME`] if no other task does. Cancel safe.
+    /// Waits for a handshake slot. The wait is at most [`STALL_TIME`] unless other tasks are
+    /// waiting too. Cancel safe.
     pub(in crate::builtin) async fn acquire(
         self: &Arc<Self>,
         peer: IpAddr,
@@ -90,8 +92,11 @@ impl HandshakeSlots {
         lock(&self.state).evicted_total
     }
 
+    /// Takes a free slot, or evicts a handshake to get one.
+    ///
     /// # Errors
-    /// The time at which the oldest handshake will have stalled.
+    /// If neither is possible. The error is the time at which the oldest handshake counts as
+    /// stalled.
     fn try_acquire(
         self: &Arc<Self>,
         peer: IpAddr,
@@ -118,11 +123,11 @@ impl HandshakeSlots {
 }
 
 impl SlotTable {
-    /// Returns the oldest handshake that is silent, has stalled, or comes from an address with too
-    /// many.
+    /// Selects a handshake to evict: the oldest one that is silent, has stalled, or comes from an
+    /// address with too many handshakes.
     ///
     /// # Errors
-    /// The time at which the oldest one will have stalled.
+    /// If there is none. The error is the time at which the oldest handshake counts as stalled.
     fn victim(&self, now: Instant) -> Result<SlotKey, Instant> {
         let first @ (stage, since, _) = *self.running.keys().next().ok_or(now + STALL_TIME)?;
         let stalled = since + STALL_TIME;

@@ -1,26 +1,28 @@
-//! Tunnels: TLS 1.3 between the proxies of two hosts, at their gossip ports.
+//! Tunnels: TLS 1.3 connections between the proxies of two hosts, on their gossip ports.
 //!
-//! A connection carries one stream at a time and then waits for the next one, so a new client needs
-//! no handshake. With a connection of its own, a stream has the kernel's flow control and its
-//! detection of dead hosts, and a lost packet delays no other. Streams of HTTP/2 would share a
-//! connection. That saves processor time while many small requests to one host are in flight, and
-//! is slower for large bodies.
+//! A *stream* is one proxied connection inside a tunnel. A TLS connection carries one stream at a
+//! time and is then reused, so a new client needs no handshake. Streams are not multiplexed as in
+//! HTTP/2. Each thus gets the kernel's flow control and dead-peer detection, and a lost packet
+//! delays no other stream. Multiplexing would save CPU time with many concurrent small requests,
+//! but is slower for large bodies.
 //!
-//! A stream begins with the client's [`StreamRequest`] and the server's [`StreamResponse`]. So the
-//! client learns of a rejection before it sends data, and can try another endpoint.
+//! A stream begins with the client's [`StreamRequest`] and the server's [`StreamResponse`]. The
+//! client therefore learns of a rejection before it sends data, and can try another endpoint.
 //!
-//! - [`tls_config`]: the handshake. [`peer_trust`]: trust in the other side. [`tls_channel`]:
-//!   encryption and frames.
-//! - [`outbound`]: the client side. [`datagrams`]: UDP sessions in a stream. [`guests`]: machines
-//!   that are no members.
-//! - The server side connects to instances as any listener does, so it is above this module:
-//!   [`super::tunnel_server`].
+//! Submodules:
+//! - [`tls_config`]: TLS settings. [`peer_trust`]: peer authentication. [`tls_channel`]: encryption
+//!   and framing.
+//! - [`outbound`]: the client side. [`datagrams`]: UDP sessions in a stream. [`guests`]: invited
+//!   machines that are not cluster members.
 //!
-//! No BPF sockmap leads to the instance. It would be a little faster for large bodies, but breaks
-//! the instance's `splice` and flow control.
+//! The server side is the separate module [`super::tunnel_server`], because it uses the proxy's
+//! code for connecting to instances.
 //!
-//! For a request, both proxies together make 12 system calls. The kernel takes about 70 % of their
-//! time, most of it to deliver the packets that they send.
+//! The last hop to the instance uses no BPF sockmap. That would be a little faster for large
+//! bodies, but breaks the instance's `splice` and flow control.
+//!
+//! A request costs 12 system calls in both proxies together. About 70 % of their CPU time is spent
+//! in the kernel, mostly on delivering the packets that they send.
 
 pub(super) mod datagrams;
 #[cfg(any(test, feature = "fuzz"))]
@@ -65,7 +67,7 @@ use crate::lock;
 /// The client's first message in a stream, which names the target port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct StreamRequest {
-    /// The port of an instance: see [`routes::TunneledPort::tag`].
+    /// Identifies the target port of an instance: see [`routes::TunneledPort::tag`].
     pub(super) tag: u64,
     /// Port at which the client's host accepts tunnels.
     pub(super) gossip_port: u16,
@@ -76,7 +78,7 @@ pub(super) struct StreamRequest {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StreamResponse {
     Connected = 0,
-    /// The host does not announce the port.
+    /// The server has no target with the requested tag.
     Unknown = 1,
     /// The instance does not accept the connection.
     Refused = 2,
@@ -97,12 +99,12 @@ pub(super) struct Tunnels {
     pools: Mutex<HashMap<SocketAddr, Arc<TunnelPool>>>,
     /// All open connections, so that key changes can be applied to them.
     channels: Mutex<Vec<Weak<TlsChannel>>>,
-    /// The passes that the connections of each host share.
+    /// The passes (proofs of a gossip key) of each peer host, shared by all its connections.
     passes: Mutex<HashMap<Fingerprint, Weak<Mutex<Vec<Pass>>>>>,
     pub(super) handshakes: Arc<HandshakeSlots>,
-    /// Number of connections of other hosts that wait for a request.
+    /// Number of inbound connections that are idle between streams.
     pub(super) idle_inbound: AtomicU64,
-    /// Counters of the streams of other hosts.
+    /// Counters of inbound streams.
     pub(super) counts: PortCounters,
     handshakes_total: AtomicU64,
     pub(super) rejected_total: AtomicU64,
@@ -144,7 +146,7 @@ impl Tunnels {
         Arc::ptr_eq(&lock(&self.settings), settings)
     }
 
-    /// Applies the keys and the trust of new routes.
+    /// Applies the TLS keys and the trust settings that came with new routes.
     pub(super) fn apply_settings(self: &Arc<Self>, settings: &Arc<routes::Tunnels>) {
         let before = std::mem::replace(&mut *lock(&self.settings), settings.clone());
         let host_key = settings.trust.host_key.as_ref();
@@ -157,7 +159,8 @@ impl Tunnels {
             self.keyring_tx.send_replace(keyring.map(Arc::new));
         }
         if has_other_identity {
-            // New streams need connections that prove the new identity.
+            // Stop reusing the open connections: new streams need connections that were
+            // authenticated with the new key.
             self.open_channels().iter().for_each(|open| open.retire());
         }
         if have_keys_changed || before.trust != settings.trust {

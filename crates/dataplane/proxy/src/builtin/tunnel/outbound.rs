@@ -35,8 +35,8 @@ const IDLE_PER_HOST_MAX: usize = 512;
 const ATTEMPTS_MAX: usize = 3;
 /// Time for the server to end a stream that the client has closed.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Data that the server can pass on without waiting for the instance: the smallest send buffer of
-/// Linux.
+/// Number of bytes that the tunnel server can always forward without waiting for the instance to
+/// read: the smallest socket send buffer of Linux.
 const BUFFERED_BYTES_MAX: usize = 16 * 1024;
 /// Time after which unanswered data is checked for missing ACKs. Most responses arrive earlier, and
 /// so cost nothing.
@@ -44,7 +44,7 @@ const ACK_CHECK_DELAY: Duration = Duration::from_millis(200);
 /// When one connection to a host turns out to be closed, idle ones that were used within this time
 /// are still kept.
 const FRESH_TIME: Duration = Duration::from_secs(1);
-/// Time for which a failed handshake is reported, unless another one succeeds.
+/// How long the status shows a failed handshake, unless a later one succeeds.
 const FAILURE_HOLD: Duration = Duration::from_secs(30);
 
 /// Number of idle outbound tunnel connections in this process.
@@ -79,9 +79,9 @@ struct IdleChannel {
 }
 
 impl Tunnels {
-    /// Opens a stream to the port with this `tag` on the host at `address`. Each round trip may
-    /// take `step_timeout`, so a distant host is as reachable as without a tunnel, and a dead one
-    /// fails as soon.
+    /// Opens a stream through the tunnel to the host at `address`. `tag` identifies the target port
+    /// of an instance there. `step_timeout` applies to each round trip separately, so that the
+    /// tunnel's extra round trips neither fail a distant host nor delay detecting a dead one.
     ///
     /// # Errors
     /// `ConnectionRefused` if the host refuses the stream; any other if there is no tunnel to it.
@@ -96,7 +96,8 @@ impl Tunnels {
             .or_insert_with(|| Arc::new(TunnelPool::new(self.idle_max)))
             .clone();
         let gossip_port = self.gossip_port;
-        // Only new connections count: any number of idle ones may have been closed.
+        // Only new connections count as attempts, since any number of pooled ones may have been
+        // closed.
         let mut attempts = 0;
         loop {
             let idle = pool.take();
@@ -141,8 +142,8 @@ impl Tunnels {
                     };
                 }
                 Err(error) if is_closed(&error) && attempts < ATTEMPTS_MAX => {
-                    // Drop the older idle connections: a firewall may reset each of them, at a
-                    // round trip apiece.
+                    // Drop the older pooled connections too: a firewall may reset each of them, and
+                    // finding out would cost one round trip each.
                     pool.close_older_than(FRESH_TIME);
                 }
                 Err(error) => {
@@ -201,8 +202,8 @@ impl Tunnels {
         pool.handshakes.run(step_timeout, connecting).await
     }
 
-    /// Connects to a host with the first key that it accepts. The host's passes may not have been
-    /// received yet.
+    /// Connects to a host, trying each key until the host accepts one. On return, the host's passes
+    /// (proofs of a gossip key) may not have been received yet.
     ///
     /// # Errors
     /// `PermissionDenied` if it accepts none.
@@ -215,8 +216,8 @@ impl Tunnels {
         let mut rejection =
             io::Error::new(ErrorKind::PermissionDenied, "this host has no gossip key");
         for client in self.keyring().iter().flat_map(|keyring| keyring.clients()) {
-            // The first message is ready before the connection, so that the peer's agent need not
-            // wait for it.
+            // Create the TLS ClientHello before connecting, so that the peer's agent does not have
+            // to wait for it.
             let client = client?;
             let tcp = match with_io_timeout(step_timeout, self.connect_tcp(address)).await {
                 Ok(tcp) => tcp,
@@ -302,7 +303,7 @@ impl TunnelStream {
         &self.channel
     }
 
-    /// See [`Tunnels::is_blackholed`].
+    /// Detects that a firewall drops the packets of this stream: see [`Tunnels::is_blackholed`].
     pub(super) async fn is_blackholed(&self, tunnels: &Tunnels) -> bool {
         tunnels.is_blackholed(&self.channel, &self.pool).await
     }

@@ -1,7 +1,7 @@
 //! Queue of the handshakes with one host.
 //!
-//! A long queue is no sign of a dead host: a burst of clients takes many round trips. So a client
-//! waits for as long as the handshakes before it succeed.
+//! A burst of clients needs many handshakes, so a long wait in the queue does not mean that the
+//! host is dead. A client keeps waiting as long as the handshakes ahead of it succeed.
 
 use std::{
     io::{self, ErrorKind},

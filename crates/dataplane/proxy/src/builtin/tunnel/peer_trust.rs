@@ -4,10 +4,11 @@
 //! server responds with its own, or with none to reject it. The client reads them after sending its
 //! first request, so they cost no round trip.
 //!
-//! Passes belong to a host, not to a connection. When its keys change, a client therefore makes one
-//! new connection to each server, which revalidates all its other connections. This works behind
-//! NAT, and no other host at the same address can respond in its place. A peer without a host key
-//! can only be revalidated by connecting back to its address.
+//! Passes belong to a host, not to a connection. After a key change, a client therefore opens just
+//! one new connection to each server. The passes exchanged on it revalidate all other connections
+//! between the two hosts. This works behind NAT, and another host at the same address cannot
+//! impersonate the peer. A peer without a host key can be revalidated only by connecting back to
+//! its address.
 
 use std::{
     collections::BTreeMap,
@@ -81,7 +82,8 @@ impl Tunnels {
         lock(&self.settings).trust.expelled.contains(&host)
     }
 
-    /// Returns the key of the pass that a valid guest expects.
+    /// Returns the key with which this host makes its pass (proof of identity) for a guest; `None`
+    /// if the guest's invitation is not valid.
     fn guest_key(&self, guest: Fingerprint) -> Option<TunnelKey> {
         valid_guest(&lock(&self.settings), guest).map(|access| access.key.clone())
     }
@@ -120,8 +122,8 @@ impl Tunnels {
             Ok(true) => self.send_passes(&channel).await?,
             Ok(false) => {}
             Err(error) => {
-                // With unread data the close would be a reset, and the client would not learn that
-                // a retry is useless.
+                // Reject the client with an empty list of passes, and close gracefully. Closing
+                // with unread data would send a reset, and the client would retry in vain.
                 let _ = channel.write(&[0]).await;
                 while let Ok(1..) = channel.read(&mut [0; 64]).await {}
                 return Err(error);
@@ -130,7 +132,7 @@ impl Tunnels {
         self.register(channel)
     }
 
-    /// Sends the passes of this host: their number, and then each.
+    /// Sends this host's passes (proofs of a gossip key), preceded by their count.
     pub(super) async fn send_passes(&self, channel: &TlsChannel) -> io::Result<()> {
         let identity = lock(&channel.peer).identity.clone();
         let passes = self.keyring().map(|keyring| match identity {
@@ -143,7 +145,8 @@ impl Tunnels {
         channel.write(&bytes).await
     }
 
-    /// Reads and checks the peer's passes, if they are due. Returns whether they were.
+    /// Reads and verifies the peer's passes (proofs of a gossip key), if they have not been read
+    /// yet. Returns whether it read them.
     ///
     /// # Errors
     /// `PermissionDenied` if the peer is not trusted, or refuses this host. Any other if the
@@ -175,7 +178,7 @@ impl Tunnels {
         Ok(true)
     }
 
-    /// Replaces the passes of a host for all its connections.
+    /// Replaces the stored passes (proofs of a gossip key) of a host, for all its connections.
     fn renew_passes(&self, host: Fingerprint, received: Vec<Pass>) -> Passes {
         let mut by_host = lock(&self.passes);
         let passes = by_host.get(&host).and_then(Weak::upgrade);
@@ -210,8 +213,8 @@ impl Tunnels {
         }
     }
 
-    /// Applies the expulsions and guests known to a newer proxy. The keys stay unchanged, since
-    /// peers renew their passes only with that proxy.
+    /// Applies the lists of expelled hosts and valid guests that a newer proxy process has. The
+    /// keys are not updated, since peers prove new keys only to that newer proxy.
     pub(in crate::builtin) fn apply_revocations(&self, later: &TunnelTrust) {
         let mut settings = lock(&self.settings);
         let trust = &mut Arc::make_mut(&mut settings).trust;
@@ -267,11 +270,12 @@ impl Tunnels {
         Ok(lock(&channel.peer).identity.clone())
     }
 
-    /// Assigns the identity that responded at their address to those `channels` that have no host
-    /// key.
+    /// Sets the peer identity of those `channels` whose peer has no host key. `answer` is the
+    /// identity that a new connection to their address has proved.
     fn assign_identity(&self, channels: &[Arc<TlsChannel>], answer: &PeerIdentity) {
-        // An upgraded host may vouch for its previous proxy. But after an expulsion, another host
-        // at the same address could vouch for the expelled one.
+        // A host that was upgraded to a host key may vouch for the connections of its previous
+        // proxy. That is unsafe once any host is expelled: another host at the same address could
+        // vouch for the expelled one.
         let has_expelled = !lock(&self.settings).trust.expelled.is_empty();
         if has_expelled && matches!(answer, PeerIdentity::Host(..)) {
             return;

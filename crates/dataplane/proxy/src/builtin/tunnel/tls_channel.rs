@@ -47,10 +47,10 @@ thread_local! {
 enum Signal {
     /// The sender closes its half of the stream.
     End = 0,
-    /// No further stream may follow, and the connection should not idle.
+    /// The sender accepts no further stream, so the connection should be closed instead of pooled.
     Last = u32::MAX,
-    /// The client waits for the rest of a message: see
-    /// [`crate::builtin::link::Socket::acknowledge`].
+    /// Asks the server to send the instance a TCP ACK at once, since the client is waiting for the
+    /// rest of a message: see [`crate::builtin::link::Socket::acknowledge`].
     Acknowledge = u32::MAX - 1,
 }
 
@@ -80,11 +80,11 @@ pub(in crate::builtin) struct Peer {
 pub(super) enum PeerIdentity {
     /// The key pair derived from a gossip key, which all hosts share.
     Shared(Fingerprint),
-    /// A host key. The passes have yet to arrive.
+    /// A host key whose passes (proofs of a gossip key) have not arrived yet.
     Unproven(Fingerprint),
-    /// A host key, with the passes of the host's latest connection.
+    /// A host key, with the passes (proofs of a gossip key) from the host's latest connection.
     Host(Fingerprint, Passes),
-    /// The key of a guest, which needs no pass.
+    /// The key of a guest (an invited machine that is not a member). It needs no gossip key.
     Guest(Fingerprint),
 }
 
@@ -129,7 +129,7 @@ impl TlsChannel {
         mut tls: rustls::Connection,
         address: SocketAddr,
     ) -> io::Result<Self> {
-        // `try_write` has its own limit.
+        // Disable the buffer limit of rustls, since `try_write` has its own.
         tls.set_buffer_limit(None);
         loop {
             poll_fn(|cx| poll_flush(&mut tls, &tcp, cx)).await?;
@@ -239,8 +239,8 @@ impl TlsChannel {
         Ok(Some(bytes))
     }
 
-    /// Takes data for the stream once all earlier data is sent. After an error, none of it was
-    /// sent.
+    /// Sends data on the stream, but only once all earlier data has been flushed. After an error,
+    /// none of `bytes` was sent.
     pub(in crate::builtin) fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         let mut state = lock(&self.state);
         if state.has_sent_end {
@@ -285,7 +285,7 @@ impl TlsChannel {
         Ok(())
     }
 
-    /// Prevents the orderly end of the stream.
+    /// Marks the stream as aborted, so that it ends with a reset instead of a graceful close.
     pub(in crate::builtin) fn abort(&self) {
         lock(&self.state).is_aborted = true;
     }
@@ -302,7 +302,7 @@ impl TlsChannel {
         let _ = SockRef::from(&self.tcp).shutdown(Shutdown::Both);
     }
 
-    /// Allows no further stream.
+    /// Marks the connection as not reusable for further streams.
     pub(super) fn retire(&self) {
         lock(&self.state).frames.is_last = true;
     }

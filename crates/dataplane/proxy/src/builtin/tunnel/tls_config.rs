@@ -1,11 +1,11 @@
 //! TLS settings by which two proxies prove to each other who they are. The handshake selects one of
 //! two protocols:
 //!
-//! - [`ALPN_HOST_KEY`]: each side proves its host key, and then shows its passes: see
-//!   [`super::peer_trust`].
-//! - [`ALPN_SHARED_KEY`], if one side has no host key, as in version 0.3.0. Each gossip key yields
-//!   one key pair, the same on all hosts. The client asks for one by the server name, and both
-//!   sides prove it.
+//! - [`ALPN_HOST_KEY`]: each side authenticates with its own host key, and then sends its passes
+//!   (proofs of a gossip key): see [`super::peer_trust`].
+//! - [`ALPN_SHARED_KEY`], if one side has no host key, as in version 0.3.0. A key pair is derived
+//!   from each gossip key, the same on all hosts. The client selects a pair by the TLS server name,
+//!   and both sides authenticate with it.
 //!
 //! A client chooses its key before it learns the protocol. So a server with a host key adds a hint
 //! to its certificate request to ask for the client's host key. Older clients ignore the hint.
@@ -85,8 +85,8 @@ impl Keyring {
         })
     }
 
-    /// Returns a new client for each key, in the order in which to try them: during a change, a
-    /// peer without a host key may lack the first.
+    /// Returns a new TLS client for each gossip key, in the order in which to try them. During a
+    /// key rotation, a peer without a host key may not have the first one.
     pub(super) fn clients(&self) -> impl Iterator<Item = io::Result<rustls::Connection>> {
         self.clients.iter().map(|(name, config)| {
             let client = ClientConnection::new(config.clone(), name.clone());
@@ -99,12 +99,12 @@ impl Keyring {
         server.map(Into::into).map_err(io::Error::other)
     }
 
-    /// Returns the passes of this host for all valid keys.
+    /// Returns this host's passes: one proof for each valid gossip key.
     pub(super) fn passes(&self) -> Vec<Pass> {
         self.passes_for(&self.keys)
     }
 
-    /// Returns the passes of this host for these keys.
+    /// Returns this host's passes (proofs of possession) for `keys`.
     pub(super) fn passes_for(&self, keys: &[TunnelKey]) -> Vec<Pass> {
         let Some(host) = &self.pairs.host else {
             return Vec::new();
@@ -113,7 +113,7 @@ impl Keyring {
         keys.iter().map(pass).collect()
     }
 
-    /// Returns whether one of a host's passes is for a valid key.
+    /// Returns whether one of a host's passes proves a valid gossip key.
     pub(super) fn accepts(&self, host: Fingerprint, passes: &[Pass]) -> bool {
         self.keys.iter().any(|key| has_pass(host, passes, key))
     }

@@ -54,8 +54,8 @@ pub(super) async fn serve(
         let session = known.or_else(|| {
             // Look up the destination again, since it may have changed after the stream was opened.
             let destination = shared.tunnel_targets.get(tag)?.1.destination;
-            // For a guest's session, the instance's host may require a tunnel by now; reject the
-            // session then.
+            // Reject the session if its target is now behind another tunnel. That can happen for a
+            // guest, whose sessions this host forwards to other hosts.
             let destination = Some(destination).filter(|way| way.tunnel.is_none())?;
             let session = Arc::new(InstanceSocket {
                 socket: connect(destination, shared).ok()?,

@@ -83,8 +83,8 @@ impl TunnelAcceptor {
         });
     }
 
-    /// Closes the tunnels of peers that `trust` no longer allows. For a proxy that gets no further
-    /// routes.
+    /// Closes the tunnels of peers that `trust` no longer allows. Used by an old proxy that gets no
+    /// further route updates.
     pub fn apply_revocations(&self, trust: &catalog::TunnelTrust) {
         self.0.tunnels.apply_revocations(trust);
     }
@@ -164,7 +164,8 @@ async fn serve(channel: &TlsChannel, shared: &Arc<ProxyState>) -> io::Result<()>
             biased;
             served = &mut stream => served?,
             () = &mut retiring => {
-                // The stream goes on, but the client must open its next one at the successor.
+                // The current stream continues, but the client must open its next one at the new
+                // proxy process.
                 channel.announce_retirement();
                 return tokio::select! {
                     served = stream => served,
@@ -179,7 +180,7 @@ async fn serve(channel: &TlsChannel, shared: &Arc<ProxyState>) -> io::Result<()>
     }
 }
 
-/// Connects a stream to the port with this `tag`, or refuses it.
+/// Connects a stream to the instance port that `tag` identifies, or rejects the stream.
 async fn serve_stream(channel: &TlsChannel, tag: u64, shared: &Arc<ProxyState>) -> io::Result<()> {
     let counts = &shared.tunnels.counts;
     counts.total.fetch_add(1, Relaxed);
@@ -247,7 +248,8 @@ async fn relay(
     }
     let client = Socket::Tunnel(channel);
     let instance = link.socket();
-    // A guard, since this future is dropped when connections are cut off.
+    // Use a drop guard for the reset, since this future is dropped when the proxy force-closes its
+    // connections.
     let mut unfinished = ResetOnDrop(Some(instance));
     client.write(&[StreamResponse::Connected as u8]).await?;
     link.set_options(None);

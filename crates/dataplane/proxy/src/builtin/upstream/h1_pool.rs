@@ -1,10 +1,11 @@
-//! The HTTP/1.1 connection pool: idle connections to endpoints, stored as sockets alone.
+//! The HTTP/1.1 connection pool: idle connections to endpoints. Only their sockets are stored.
 //!
 //! A connection serves one request at a time, so all clients share the pool. HTTP/2 connections
 //! carry many requests at a time and belong to one client; their pool is [`super::h2_pool`].
 //!
-//! A request that is not repeatable reuses only connections idle for less than 0.1 s, or half of
-//! the instance's `Keep-Alive: timeout`.
+//! A request that cannot be retried must not race with the server closing the connection. It
+//! therefore reuses only connections that have been idle for less than 0.1 s, or for less than half
+//! of the instance's `Keep-Alive: timeout` (at most 1 s).
 
 use std::{
     sync::{Arc, Mutex},

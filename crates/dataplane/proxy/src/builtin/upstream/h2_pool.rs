@@ -34,7 +34,8 @@ const UNOWNED_IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 pub(in crate::builtin) struct ConnectionOwner {
     /// Locked while a connection is opened, so that the client's other requests use the same one.
     pub(in crate::builtin) connect_lock: tokio::sync::Mutex<()>,
-    /// Locked while a request uses the HTTP/1.1 connection that the client's own permit includes.
+    /// Locked while a request uses the one HTTP/1.1 endpoint connection that every client may have
+    /// without an additional permit.
     own_permit: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -42,8 +43,8 @@ pub(in crate::builtin) struct ConnectionOwner {
 pub(in crate::builtin) type H1Permit = Either<OwnedMutexGuard<()>, [OwnedSemaphorePermit; 2]>;
 
 impl ConnectionOwner {
-    /// Waits until a request of the client may use an HTTP/1.1 connection. The client's own permit
-    /// serves its requests one after the other even if no further permit is free.
+    /// Waits until a request of the client may use an HTTP/1.1 connection. If no additional permit
+    /// is free, the client's requests take turns on the one connection that it always has.
     pub(in crate::builtin) async fn acquire_h1(&self, capacity: &ClientCapacity) -> H1Permit {
         tokio::select! {
             biased;

@@ -29,7 +29,8 @@ use crate::{calls::InstanceName, lock, lost_host_signs::is_host_silent};
 /// Latencies below this are treated as equal: a single response that a busy machine delays must not
 /// move traffic.
 const LATENCY_FLOOR_MICROS: u64 = 20_000;
-/// One sample moves the average by an eighth of its distance.
+/// Smoothing divisor of the moving average: a sample moves the average by an eighth of the
+/// difference.
 const LATENCY_WEIGHT: u64 = 8;
 /// Half-life of the average latency without a sample, so that a slow endpoint is tried again.
 const LATENCY_HALF_LIFE: Duration = Duration::from_secs(2);
@@ -59,9 +60,10 @@ pub(super) struct Upstream {
     pub(super) datagram_stream: DatagramStreamSlot,
     pub(super) source_ports: SourcePorts,
     pub(super) silence: Reachability,
-    /// Token of its instance, if its route has a [`routes::Balancing`].
+    /// Hash that identifies the endpoint's instance. Set only if its route has
+    /// [`routes::Balancing`] settings.
     token: AtomicU64,
-    /// See [`Self::close_key`]; 0 without one.
+    /// Key of the signal that closes connections to this endpoint, or 0: see [`Self::close_key`].
     close_key: AtomicU64,
     /// Fires when the endpoint first gets a [`Self::close_key`].
     pub(super) got_close_key: CancelFlag,
@@ -69,7 +71,7 @@ pub(super) struct Upstream {
     created: Instant,
     /// Time of the last sign of life, in milliseconds after the creation.
     heard_millis: AtomicU64,
-    /// Whether it has left the routes.
+    /// Set when the endpoint has left the routes.
     pub(super) retired: CancelFlag,
     /// Time and result of the last probe of whether the host is unresponsive. Locked during a
     /// probe.
@@ -120,8 +122,8 @@ impl Upstream {
         is_silent
     }
 
-    /// Stops requests to the endpoint: closes idle connections; those in use end with their
-    /// request, or with the endpoint's host.
+    /// Marks the endpoint as removed from the routes, and closes its idle connections. Connections
+    /// in use stay open until their request ends or the endpoint's host is lost.
     pub(super) fn retire(&self) {
         self.retired.cancel();
         self.h1_pool.clear_all();

@@ -1,9 +1,10 @@
 //! Tracks whether the host of an endpoint responds, and when an outage began. Clients may
 //! [wait](crate::builtin::client_wait) for the host.
 //!
-//! With a backup or `OnUnhealthy=close`, primary and standby may have swapped roles during an
-//! outage. So such an endpoint gets no connection for [`ROLE_SYNC_TIME`] after its return;
-//! otherwise all waiting clients could write to the wrong one.
+//! If a service has a backup instance or `OnUnhealthy=close`, its primary and standby may have
+//! swapped roles during the outage. Its endpoints therefore get no connection for
+//! [`ROLE_SYNC_TIME`] after their host returns. Otherwise all waiting clients could write to the
+//! former primary.
 
 use std::{
     sync::{
@@ -21,7 +22,8 @@ use crate::lock;
 const NEW_OUTAGE_AFTER: Duration = Duration::from_secs(60);
 /// A connect that takes this long has probably hit a network interruption.
 pub(in crate::builtin) const SLOW_CONNECT: Duration = Duration::from_millis(500);
-/// Time in which a returning host and its peers exchange their records, and a check runs again.
+/// Time that a returning host needs to sync its service records with its peers and to run a health
+/// check again.
 const ROLE_SYNC_TIME: Duration = Duration::from_secs(3);
 
 /// Reachability of the host of one endpoint.
@@ -41,7 +43,7 @@ enum HostState {
     Answering,
     /// The host did not respond to a connection attempt at this time.
     Missed(Instant),
-    /// The routes list the endpoint as silent: see [`routes::Route::silent`].
+    /// The routes list the endpoint's host as unresponsive: see [`routes::Route::silent`].
     Declared,
     /// The host came back at this time, after `Missed` or `Declared`.
     Returned(Instant),
@@ -79,8 +81,8 @@ impl Reachability {
     pub(in crate::builtin) fn note_connect(&self, is_answered: bool, now: Instant) {
         let mut presence = lock(&self.presence);
         *presence = match *presence {
-            // An attempt from during the outage may time out only after it, so ignore results for
-            // now.
+            // Ignore results just after the host's return: an attempt that began during the outage
+            // may time out only now.
             HostState::Returned(at) if now < at + ROLE_SYNC_TIME => return,
             HostState::Declared => return,
             _ if !is_answered => HostState::Missed(now),

@@ -1,16 +1,17 @@
-//! Source ports of the connections to one instance.
+//! Chooses the source ports of connections to one instance, to avoid running out of ports.
 //!
-//! The side that closes a connection first keeps its addresses in TIME_WAIT for a minute, and the
-//! proxy has to forward a client's close. The kernel does not pick such a port again, which limits
-//! one instance to 470 connections a second. But Linux lets a socket that is *bound* to the port
-//! reuse it immediately if the former connection had TCP timestamps, which tell the packets of the
-//! two apart (`tcp_twsk_unique`, RFC 6191). So every connection still closes gracefully. A reset
-//! would avoid TIME_WAIT too, but it can discard data, and servers log it as an error.
+//! The side that closes a connection first keeps its address pair in TIME_WAIT for a minute. That
+//! side is often the proxy, since it forwards the client's close. The kernel does not pick such a
+//! port again, which limits one instance to 470 connections a second.
 //!
-//! No other process can connect from a bound port. So the kernel picks the ports as long as it has
-//! plenty, and all instances share the few that the proxy binds.
+//! However, Linux lets a socket that is explicitly *bound* to the port reuse it at once, if the old
+//! connection had TCP timestamps (`tcp_twsk_unique`, RFC 6191). This module uses that, so every
+//! connection can still close gracefully. Closing with a reset would also avoid TIME_WAIT, but it
+//! can discard data, and servers log it as an error.
 //!
-//! With the default port range, reuse begins at about 120 connections a second to one instance.
+//! A bound port is unavailable to other processes. So the proxy lets the kernel pick ports while it
+//! has plenty, and binds only a few ports, which all instances share. With the default port range,
+//! binding begins at about 120 connections a second to one instance.
 
 use std::{
     io::{self, ErrorKind},
@@ -25,9 +26,9 @@ use crate::{builtin::limits::ephemeral_ports::PortRange, lock};
 
 /// Duration of TIME_WAIT on Linux.
 const TIME_WAIT_PERIOD: Duration = Duration::from_secs(60);
-/// In one period the kernel may pick one in this many ports of the range. Its search for a free
-/// port gets slow beyond half of the range. The ports of two periods can be in TIME_WAIT together,
-/// for the clients of this host and again for those of tunnels.
+/// Per TIME_WAIT period, the kernel picks source ports until one in this many ports of the range is
+/// used. Its search for a free port gets slow beyond half of the range. Up to four times this share
+/// can be in TIME_WAIT at once: two periods, each for local clients and for tunnels.
 const KERNEL_CHOSEN_SHARE: usize = 8;
 /// Number of ports that a connection tries before the system chooses one.
 const ATTEMPTS_MAX: usize = 8;

@@ -33,7 +33,7 @@ pub struct PlaneStatus {
     pub udp: PortMap<PortStatus>,
     /// Ports of stand-ins.
     pub stand_ins: StandInsStatus,
-    /// Number of the routes in force.
+    /// Version number of the routes in force.
     pub routes: u64,
     /// Connections open now, those of removed routes included.
     pub connections_open: usize,
@@ -163,7 +163,8 @@ impl PlaneStatus {
 
     pub(super) fn add_to(&self, traffic: &mut Traffic) {
         for (number, status) in &self.ports {
-            // The open connections of another data plane at the same port are unknown.
+            // If another data plane also serves this port, the total of open connections is
+            // unknown.
             let is_alone = !traffic.ports.contains_key(number);
             status.add_to(traffic.port(*number), is_alone);
         }
@@ -192,9 +193,10 @@ pub struct PortStatus {
     /// Whether the socket is bound to a different port number than the ServicePort: see
     /// [`Self::interception_mode`].
     pub redirected: bool,
-    /// Whether connections are steered to that socket.
+    /// Whether a BPF program steers the port's connections to the proxy's socket.
     pub steered: bool,
-    /// Whether another process has bound the port on the secondary address of a guest's proxy.
+    /// Whether another process has bound the port on the proxy's secondary address (such as `::1`).
+    /// Only a proxy on a guest machine has such an address.
     #[serde(skip)]
     pub is_twin_taken: bool,
     /// Whether an instance has sent data before the client did, which no HTTP server does.

@@ -16,7 +16,7 @@ pub struct HaproxyStatus {
     pub state: State,
     /// Current problem, as text; `None` if there is none.
     pub trouble: Option<String>,
-    /// The same with its remedy.
+    /// Current problem, with its remedy.
     #[serde(skip)]
     pub problem: Option<problem::Problem>,
     /// Whether a HAProxy process runs; `None` if unknown.

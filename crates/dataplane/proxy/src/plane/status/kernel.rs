@@ -57,7 +57,7 @@ pub struct KernelStatus {
     pub left_to_builtin: Arc<BTreeMap<u16, String>>,
     /// Services that the kernel serves, by ServicePort, as of some seconds ago.
     pub ports: Arc<BTreeMap<u16, KernelPort>>,
-    /// The same for UDP ports.
+    /// UDP services that the kernel serves, by ServicePort, as of some seconds ago.
     pub udp_ports: Arc<BTreeMap<u16, KernelPort>>,
 }
 
@@ -112,7 +112,8 @@ fn micros<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S:
 pub struct KernelPort {
     /// The service that owns the port.
     pub service: String,
-    /// Whether the built-in proxy serves containers, which may not reach an endpoint directly.
+    /// Whether the kernel serves only clients on the host itself. Containers may be unable to reach
+    /// an endpoint directly, so the built-in proxy serves them.
     pub host_only: bool,
     /// Destinations of its connections, ordered by address.
     pub endpoints: Vec<KernelEndpoint>,
@@ -129,7 +130,7 @@ pub struct KernelEndpoint {
     pub connections: u64,
     /// Always `None`: packets are not counted. The key is part of the API.
     pub packets: Option<u64>,
-    /// The same for bytes.
+    /// Always `None`: bytes are not counted. The key is part of the API.
     pub bytes: Option<u64>,
 }
 

@@ -35,8 +35,8 @@ impl PlaneDetail {
         }
     }
 
-    /// Adds the traffic that the status displays. HAProxy and Envoy have theirs in their
-    /// [counters](super::Counters).
+    /// Adds the traffic counters in this status to `traffic`. HAProxy and Envoy report theirs
+    /// through [counters](super::Counters) instead.
     pub(super) fn add_to(&self, traffic: &mut Traffic) {
         match self {
             Self::Builtin(status) => status.add_to(traffic),

@@ -192,7 +192,7 @@ impl BodyRelay {
         Ok(())
     }
 
-    /// Number of bytes that can be moved without parsing, if that is worthwhile.
+    /// Number of body bytes that can be copied without parsing; `None` if that is not worthwhile.
     fn passthrough_bytes(&self) -> Option<u64> {
         match self.left {
             Remaining::Length(left) if left >= BUFFER_BYTES as u64 => Some(left),

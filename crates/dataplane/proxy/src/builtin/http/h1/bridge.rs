@@ -63,8 +63,8 @@ pub(in super::super) async fn forward(
 ) -> Result<(), AttemptError> {
     let mut link = H1Connection::open(attempt, Instant::now(), None).await?;
     let failed = move |failure| attempt.record_failure(failure, link.is_fresh);
-    // The HTTP/2 client's requests share their endpoint connections, so connection-based
-    // authentication lasts for one request only.
+    // All requests of an HTTP/2 client share the endpoint connections, so connection-based
+    // authentication (NTLM, Negotiate) lasts for this request only.
     let _login = is_login(&request.head.headers).then(|| link.log_in(attempt.upstream()));
     let progress = UploadProgress::new(!request.body.is_empty());
     let mut out = WriteBuffer::new();

@@ -44,7 +44,7 @@ impl BodyEncoding {
     }
 }
 
-/// Sender of a body. Only an endpoint may fold its trailers.
+/// Sender of a chunked body. Obsolete line folding in trailers is accepted only from an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Sender {
     Client,

@@ -1,7 +1,8 @@
 //! The client's side of an exchange over HTTP/1.1. Its requests go to endpoints in the same
 //! version.
 //!
-//! A request and a response that each arrive at once take the fast path; all other work is boxed.
+//! If a request and its response each arrive in one read, they take a fast path. The futures of all
+//! other paths are boxed.
 
 use std::{
     future::poll_fn,
@@ -43,9 +44,9 @@ use crate::builtin::{
     upstream::{h1_pool::ConnectionAuth, wait_for_host_loss},
 };
 
-/// Delay before the end of the client's half of the connection is forwarded to the endpoint. A
-/// client that has merely finished sending still gets responses that arrive soon, even from
-/// endpoints that would abort their work.
+/// Delay before a client's half-close (EOF) is forwarded to the endpoint. Some endpoints abort a
+/// request on EOF. The delay lets a client that has merely finished sending still get a quick
+/// response from them.
 const EOF_FORWARD_DELAY: Duration = Duration::from_millis(500);
 
 impl ClientConnection<'_> {
@@ -113,13 +114,13 @@ struct H1Client<'a> {
 }
 
 struct H1Request<'a> {
-    /// First the beginning of the request for the endpoint, then the response for the client.
+    /// Holds the start of the request for the endpoint, and is then reused for the response to the
+    /// client.
     out: WriteBuffer,
     rest: RequestRest<'a>,
 }
 
-/// Input that follows the beginning of a request: the rest of its body, and the end of the
-/// connection.
+/// What the client sends after the first read of a request: the rest of the body, and possibly EOF.
 struct RequestRest<'a> {
     from: Reader<'a>,
     body: BodyRelay,
@@ -155,8 +156,8 @@ impl<'a> ClientSide for H1Client<'a> {
         let receiving = self.receive(&mut link, request, &progress, exchange, attempt);
         let response = match receiving.await {
             Ok(Some(response)) => response,
-            // The response broke off after its head, so no retry is possible. `next` is still a
-            // reset.
+            // The response was cut off after its head, so no retry is possible. `next` keeps its
+            // initial value, which resets the client's connection.
             Ok(None) => return Ok(()),
             Err(failure) => return Err(attempt.record_failure(failure, link.is_fresh)),
         };
@@ -169,7 +170,8 @@ impl<'a> ClientSide for H1Client<'a> {
             }
             return Ok(());
         }
-        // The connection is in the pool before the client can send its next request.
+        // Return the endpoint connection to the pool now, so that the client's next request can
+        // reuse it.
         link.finish(response.head.keep_alive, &progress, response.at, attempt);
         if self.to.write(&request.out).await.is_ok() {
             exchange.record_body(response.body_bytes, true);
@@ -334,8 +336,8 @@ impl H1Client<'_> {
         let pause_max = stall_timeout(head.status, &self.shared.limits);
         let end = upload.finish(head.status, pause_max, attempt).await;
         head.keeps_client &= matches!(end, UploadEnd::Whole | UploadEnd::Declined);
-        // An authenticated connection is kept for its client. Any other is not reused after a late
-        // upload.
+        // After an upload that outlasted its response, reuse the endpoint connection only if the
+        // client has authenticated it (NTLM, Negotiate).
         head.keep_alive.take_if(|_| self.login.is_none());
         end
     }
@@ -348,7 +350,7 @@ impl H1Client<'_> {
         exchange: &mut Exchange<'_>,
         attempt: &Attempt<'_>,
     ) -> io::Result<()> {
-        // From here on the connection has the options of tcp mode, in which it may be silent for
+        // From here on, use the socket options of tcp mode: an upgraded connection may be idle for
         // hours.
         set_socket_options(link.stream.tcp(), None);
         self.to.write(&request.out).await?;
@@ -376,8 +378,9 @@ impl H1Client<'_> {
 }
 
 impl RequestRest<'_> {
-    /// Sends the rest of the body, and then watches the client. The connection to the endpoint has
-    /// no timeout, so this also fails when the endpoint has left the routes and its host is gone.
+    /// Sends the rest of the request body, and then waits for the client to disconnect. Also fails
+    /// if the endpoint has left the routes and its host is gone, since the endpoint connection has
+    /// no timeout of its own.
     async fn send(
         &mut self,
         to: &Writer<'_>,

@@ -34,7 +34,7 @@ pub(super) struct H1Endpoint<'a> {
     pub(super) out: &'a mut Vec<u8>,
     /// Number of bytes of `out` that were sent.
     sent: usize,
-    /// Number of bytes of the next head that were examined.
+    /// Number of buffered bytes that were already searched for the end of the response head.
     examined: usize,
     is_watched: bool,
 }
@@ -48,7 +48,7 @@ impl<'a> H1Endpoint<'a> {
         progress: &'a UploadProgress,
     ) -> (Self, Writer<'a>) {
         if progress.has_body {
-            // The endpoint may read slowly.
+            // Disable the TCP user timeout, since the endpoint may read the upload slowly.
             set_user_timeout(link.stream.tcp(), None);
         }
         let (from, to) = link.split(attempt.upstream());

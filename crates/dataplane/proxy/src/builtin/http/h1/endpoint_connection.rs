@@ -70,7 +70,7 @@ impl H1Connection {
             .map_err(|error| AttemptError::from_dial_error(&error))
     }
 
-    /// Takes an idle connection: see `H1Pool::take`.
+    /// Takes an idle connection from the endpoint's pool: see `H1Pool::take`.
     fn take(attempt: &Attempt<'_>, now: Instant, surely: bool, login: Option<u64>) -> Option<Self> {
         let pool = &attempt.upstream().h1_pool;
         Some(Self {

@@ -4,8 +4,9 @@
 
 use crate::builtin::http::{head_error::HeadError, header_fields::Field};
 
-/// Replaces the line breaks within fields by spaces, so that all lengths stay. `section` begins
-/// with the first field, and may be incomplete. Bytes after its empty line are left alone.
+/// Replaces the line breaks within header fields by spaces, in place, so that no offset changes.
+/// `section` begins with the first field and may be incomplete. Bytes after the empty line that
+/// ends the head are left alone.
 ///
 /// # Errors
 /// When a field that frames the body is folded: the sender may have meant another end of the body.

@@ -14,7 +14,8 @@ use crate::builtin::http::header_fields::{
     Field, authenticates_connection, list_contains, list_items, parse_digits,
 };
 
-/// Maximum total length of the Connection fields, in bytes: every other field is looked up in them.
+/// Maximum total length of the Connection headers, in bytes. Limited because their value is
+/// searched for the name of every other header.
 const CONNECTION_BYTES_MAX: usize = 1024;
 /// Number of header fields that fit into the array on the stack. Nearly all heads have fewer.
 const STACK_FIELDS_MAX: usize = 100;
@@ -89,7 +90,7 @@ pub(super) struct HeadInfo<'a> {
     pub(super) keep_alive: bool,
     /// Connection contains `upgrade`.
     pub(super) names_upgrade: bool,
-    /// Connection names other fields.
+    /// Whether the Connection header lists other header names, which makes them hop-by-hop.
     names_others: bool,
     /// Protocol that is requested or accepted: the first Upgrade field.
     pub(super) upgrade: Option<&'a [u8]>,

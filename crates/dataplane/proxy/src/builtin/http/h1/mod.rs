@@ -1,21 +1,25 @@
-//! HTTP/1.1 from clients to endpoints. httparse parses heads; this module does the framing and
-//! forwarding.
+//! Proxies HTTP/1.1 from clients to endpoints. httparse parses the heads; this module does the
+//! framing and forwarding.
 //!
-//! A client's connection is one task, which also drives the connections to endpoints for its
-//! requests. An idle client has no buffer. A small request and its response take two reads, two
-//! writes, and one allocation: each is read into a buffer of the thread, and its head is written
-//! anew into another, with the received part of the body.
+//! Each client connection is one task, which also drives the endpoint connections for its requests.
+//! An idle client holds no buffer. A small request and its response take two reads, two writes and
+//! one allocation. Each message is read into one thread-local buffer, and re-encoded into another.
 //!
-//! - [`request`], [`response`], [`head`], [`folding`], [`chunks`]: parsing and encoding; pure.
-//! - [`client`], [`endpoint`]: the two sides of an exchange. [`bridge`]: translation for HTTP/2
-//!   clients.
-//! - [`body`]: bodies that do not arrive at once. [`socket`], [`buffer`]: reading and writing.
-//!   [`endpoint_connection`]: connections to endpoints.
+//! Heads and chunks are never forwarded as received. They are re-encoded from their parsed form, so
+//! that the next reader cannot interpret them differently.
+//!
+//! Submodules:
+//! - [`request`], [`response`], [`head`], [`folding`], [`chunks`]: parsing and encoding, without
+//!   I/O.
+//! - [`client`], [`endpoint`]: the two sides of an exchange.
+//! - [`bridge`]: translation for HTTP/2 clients.
+//! - [`body`]: relay of bodies that need several reads.
+//! - [`socket`], [`buffer`]: reading and writing.
+//! - [`endpoint_connection`]: connections to endpoints.
 //!
 //! hyper is not used, since it cannot relay informational responses or report that a client has
-//! disconnected. With hyper on both sides a request took a third more processor time, and 9,700
-//! idle clients 73 MB instead of 26. A head is never forwarded as received but written anew from
-//! the parsed fields, chunks too, so that the next reader cannot interpret it differently.
+//! disconnected. With hyper on both sides, a request also took a third more CPU time, and 9,700
+//! idle clients took 73 MB instead of 26 MB.
 
 mod body;
 pub(super) mod bridge;
@@ -78,7 +82,8 @@ pub(super) enum ConnectionEnd {
     Http2(Bytes),
     /// The client uses another protocol and has sent these bytes.
     NonHttp(Bytes),
-    /// A new client has sent nothing for a while: see [`non_http`].
+    /// A new client has sent nothing for a while, and may expect the server to speak first: see
+    /// [`non_http`].
     Silent,
 }
 

@@ -94,8 +94,8 @@ pub(super) fn read(
             is_1_1,
             is_head: method == "HEAD",
             is_idempotent: is_idempotent(method),
-            // With both Content-Length and chunked framing, the client may have meant the other
-            // one, so the connection is closed (RFC 9112, 6.3).
+            // A request with both Content-Length and chunked encoding has an ambiguous end, so
+            // close the connection after it (RFC 9112, 6.3).
             keeps_alive: !facts.closes
                 && (is_1_1 || facts.keep_alive)
                 && !(facts.is_chunked && facts.length.is_some()),

@@ -123,8 +123,8 @@ fn unfolded_copy(head: &[u8]) -> Result<Vec<u8>, HeadError> {
     Ok(copy)
 }
 
-/// Returns the error for the client after [`parse_head`] has rejected `head`. It quotes no value,
-/// which may be a secret.
+/// Converts the error with which [`parse_head`] has rejected `head` to an error for the client. The
+/// message quotes no header value, since values may be secrets.
 #[cold]
 pub(super) fn to_proxy_error(head: &[u8], error: HeadError) -> ProxyError {
     let fault = match error {
@@ -192,8 +192,8 @@ fn parse_unfolded<T>(
             Some(length) => Framing::Length(length),
             None => Framing::UntilEnd,
         };
-        // With both Content-Length and chunked framing, the endpoint may have meant the other one,
-        // so the connection is not reused.
+        // A response with both Content-Length and chunked encoding has an ambiguous end, so the
+        // connection is not reused.
         let is_sure = !(facts.is_chunked && facts.length.is_some());
         let keeps = !facts.closes
             && (is_1_1 || facts.keep_alive)
@@ -243,8 +243,9 @@ pub(super) fn read(
             ClientReuse::Possible => true,
             // Without `100 Continue`, the next bytes may be the body or the next request.
             ClientReuse::AfterUpload if request.expects_continue => false,
-            // Clients such as curl stop their upload when a response closes the connection. That
-            // suits a rejection, unless it is a step of a login that is bound to the connection.
+            // Clients such as curl stop uploading when a response closes the connection. So close
+            // it after an error status, unless that status is a step of a connection-based login
+            // (NTLM, Negotiate).
             ClientReuse::AfterUpload => {
                 head.keep_alive.is_some()
                     && (is_success(head.status) || request.authenticates_connection)
@@ -290,8 +291,8 @@ fn write_head(head: &ParsedHead<'_>, request: &Request, response: &Response, out
                 out.extend_from_slice(b"transfer-encoding: chunked\r\n");
             }
         }
-        // A response without a body may have the length of the omitted one, which is useful to the
-        // client.
+        // A response without a body (such as one to HEAD) may state the length that the body would
+        // have. Forward that length.
         (Framing::Empty | Framing::Length(_), Some(length))
             if !matches!(head.status, 101 | 204) =>
         {

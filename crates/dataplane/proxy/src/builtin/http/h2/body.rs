@@ -46,8 +46,8 @@ pub(in super::super) trait BodySource {
 pub(in super::super) struct H2Body {
     from: RecvStream,
     is_empty: bool,
-    /// Data that arrived while the latest part was being relayed. The window of the stream limits
-    /// it.
+    /// Data that arrived while the latest part was being relayed. The stream's flow-control window
+    /// limits its size.
     coalesced: BytesMut,
     /// Size of the latest part. Its flow-control capacity is released once that part has been
     /// relayed.

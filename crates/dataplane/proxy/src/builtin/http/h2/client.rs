@@ -47,9 +47,9 @@ use crate::builtin::{
     upstream::h2_pool::{ConnectionOwner, H1Permit},
 };
 
-/// Time for a client to stop its upload after an error status, if the endpoint does not read on.
-/// Dropping the stream then resets it, and curl 7 discards a response that arrives together with a
-/// reset.
+/// Time for a client to stop its upload after an error status, if the endpoint no longer reads the
+/// body. After that the stream is reset. An immediate reset would not work with curl 7, which
+/// discards a response that arrives together with a reset.
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Common state of the requests on one client connection.
@@ -132,7 +132,7 @@ impl ClientConnection {
             has_late_upload: false,
         };
         if client.is_grpc {
-            // A subscription may take any time to begin its response.
+            // No response timeout: a gRPC subscription may take any time to begin its response.
             exchange.response_timeout = Duration::ZERO;
             exchange.call.deadline = grpc::deadline(&head.headers, started);
         }
@@ -241,8 +241,8 @@ impl H2Client<'_> {
         // The response to a gRPC call ends it, so an upload is of no use after that.
         let keeps_uploading = !upload.progress.is_complete() && !self.is_grpc;
         if keeps_uploading && !self.is_head {
-            // After a body of known length curl reads no more frames, and so misses the window for
-            // its upload.
+            // Remove Content-Length: once curl has a body of known length it reads no more frames,
+            // and would miss the window updates that its upload needs.
             head.headers.remove(header::CONTENT_LENGTH);
         }
         let Ok(mut to) = self

@@ -56,8 +56,8 @@ pub(super) async fn forward(
         progress.end(sent)
     });
     let mut upload = Upload::new(sending, &progress);
-    // Scoped so that the host probe is dropped when the wait ends, since other requests queue for
-    // it.
+    // This block drops the host probe as soon as the response head arrives, because other requests
+    // wait for the probe's lock.
     let (head, body) = {
         let received_bytes = attempt.upstream().received_bytes.load(Relaxed);
         let host_loss = pin!(detect_host_loss(attempt, received_bytes));

@@ -73,7 +73,8 @@ pub(super) async fn open(
 /// Starts HTTP/2 on a connection. `requests` counts the requests in flight on it.
 ///
 /// # Errors
-/// Time before the next attempt, when the endpoint does not support HTTP/2.
+/// If the endpoint does not support HTTP/2. The error is the time to wait before trying HTTP/2
+/// again.
 async fn handshake(
     stream: Link,
     upstream: Arc<Upstream>,
@@ -112,7 +113,7 @@ async fn handshake(
     settings.unwrap_or(Err(HTTP1_ONLY_TTL))?;
     let mut window = StreamWindow(STREAM_WINDOW_BYTES);
     let ended = poll_fn(move |cx| {
-        // Every new request wakes this task.
+        // This task wakes for every new request, so the window follows the number of requests.
         window.adapt(requests.load(Acquire), |bytes| {
             connection.set_initial_window_size(bytes)
         });

@@ -30,8 +30,8 @@ pub(super) fn has_failed(fields: &HeaderMap) -> bool {
 pub(super) fn deadline(fields: &HeaderMap, started: Instant) -> ClientDeadline {
     let timeout = fields.get("grpc-timeout");
     let timeout = timeout.and_then(|value| parse_timeout(value.to_str().ok()?));
-    // The client's clock began earlier, and the request may have been delayed more than its
-    // cancellation.
+    // Subtract a tenth as a margin: the client's timer started earlier than `started`, and its
+    // cancellation may travel faster than its request did.
     let deadline = timeout.and_then(|timeout| started.checked_add(timeout - timeout / 10));
     deadline.map_or(ClientDeadline::Never, ClientDeadline::At)
 }

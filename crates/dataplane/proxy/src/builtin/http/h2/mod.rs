@@ -47,11 +47,12 @@ const STREAM_WINDOW_BYTES_MIN: u32 = 64 << 10;
 /// Maximum number of streams on a connection that get the full window. With more, all windows
 /// shrink.
 const FULL_WINDOW_STREAMS: usize = 16;
-/// Flow-control window of a connection in bytes. Slow receivers hold up to 48 MiB of it, the sum of
-/// the initial windows of [`STREAMS_MAX`] streams opened one after the other. The rest always
-/// remains for the other streams.
+/// Flow-control window of a connection, in bytes. Slow receivers can hold at most 48 MiB of it: the
+/// sum of the initial windows of [`STREAMS_MAX`] streams opened one after the other. The remainder
+/// is always free for the other streams.
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
-/// Maximum overhead in bytes of small data frames that wait to be joined, on one connection.
+/// Maximum memory overhead, in bytes, of the small DATA frames that are buffered on one connection
+/// before they are coalesced.
 const FRAMES_BUDGET: usize = 128 << 20;
 /// Number of cancelled streams for which late data is tolerated. Data on further ones counts as a
 /// peer error, and 1,024 such errors close a connection, however old it is. A client may repeatedly
@@ -149,7 +150,8 @@ pub(super) async fn serve(
                 }
                 None => break,
             },
-            // A client that sends all requests on one connection would otherwise stay forever.
+            // Ask the client to reconnect when a new proxy takes over. A client that sends all
+            // requests on one connection would otherwise never move.
             () = shared.retiring.cancelled(), if !is_retiring => {
                 is_retiring = true;
                 connection.graceful_shutdown();
@@ -169,15 +171,15 @@ pub(super) async fn serve(
             }
         }
     }
-    // Streams end with the connection, except late uploads: a client that has its response
-    // disconnects right after sending its last byte, when the endpoint may still be missing a whole
-    // window of the body.
+    // Streams end with the connection, but uploads that outlast their response must go on. Such a
+    // client disconnects right after sending its last byte, while up to a whole flow-control window
+    // of the body may not have reached the endpoint yet.
     drop(connection);
     while client.late_uploads.load(Relaxed) > 0 && streams.join_next().await.is_some() {}
 }
 
-/// Sends a frame after an upload that has outlasted its response. curl 7 notices that its own last
-/// frame has closed the stream only when another one arrives.
+/// Sends a PING to the client after an upload that has outlasted its response. curl 7 does not
+/// notice that its own last frame has closed the stream until it receives another frame.
 fn wake_client(pings: &mut PingPong) {
     // Takes the reply to the previous ping. While that is missing, no further one is sent.
     let _ = pings.poll_pong(&mut Context::from_waker(Waker::noop()));
