@@ -1,11 +1,12 @@
-//! Key exchanges that an agent starts in the background. An idle cluster runs almost none.
+//! Background exchanges of gossip keys and rosters with other agents. An idle cluster runs almost
+//! none.
 //!
-//! | occasion | peer | purpose |
+//! | trigger | peer | purpose |
 //! |---|---|---|
-//! | a member has an unknown key, or has missed an exchange | that member | each knows the other's key, and all news |
-//! | the members change, or ten minutes pass | a random member | this host may have missed a change |
-//! | members are dead | one of them | the parts of a split cluster may have different keys |
-//! | an expulsion or another key arrives | some members | the others need it to go on |
+//! | a member's host key is unknown, or its last exchange failed | that member | both learn each other's host key and any missed updates |
+//! | membership changes, or ten minutes pass | a random member | this host may have missed a key change |
+//! | members are dead | a dead member | the sides of a partition may have different keys |
+//! | an expulsion or a new key arrives | several members | they need the update urgently |
 
 use std::{sync::Arc, time::Duration};
 
@@ -31,8 +32,9 @@ use crate::{
 
 /// Interval between exchanges in an idle cluster. An exchange costs each side about 2 kB.
 const IDLE_INTERVAL: Duration = Duration::from_secs(600);
-/// Delay after a membership change, to batch changes. A random delay that grows with the member
-/// count is added, because all members contact a new one.
+/// Delay between a membership change and the next key exchange, so that changes are batched. A
+/// random delay that grows with the member count is added, because otherwise all members would
+/// contact a new member at once.
 const CHANGE_DELAY: Duration = Duration::from_millis(200);
 const DELAY_PER_MEMBER: Duration = Duration::from_millis(5);
 /// Backoff between exchanges with members that do not respond.
@@ -105,8 +107,8 @@ fn members_needing_exchange(store: &KeyStore) -> Vec<Member> {
     members
 }
 
-/// Updates the last-seen day of the enrolled members and saves the roster. Enrolments are only
-/// saved in batches.
+/// Updates the last-seen day of the members in the roster, and saves the roster. Host entries are
+/// saved in such batches rather than on every change.
 async fn renew_enrolments(store: &Arc<KeyStore>) {
     let store = store.clone();
     blocking(move || {
@@ -135,8 +137,8 @@ async fn sync_with_dead(store: &Arc<KeyStore>, gossip: &Handle) {
         dead.retain(|lost| !lost.has_left && trust.roster.has_name(&lost.name));
         if dead.is_empty() {
             retries.reset();
-            // Poll, because the agent may restore dead members from its last run later, which does
-            // not trigger a membership change.
+            // Wake up periodically, because the agent may later restore dead members from its
+            // previous run, and that does not trigger a membership change.
             let _ = timeout(DEAD_CHECK_INTERVAL, members_rx.changed()).await;
             continue;
         }

@@ -274,7 +274,7 @@ pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionRepo
     let unable = members.iter().filter(|member| lacks_host_key(member));
     reject_if_any(unable, CommandError::Unable)?;
     let census = take_census(store, subject, &members).await?;
-    // Check again: the census may have revealed that this host is expelled itself.
+    // Check again: the other members' rosters may have revealed that this host is itself expelled.
     require_member(store).await?;
 
     let target = ExpelTarget::find(subject, &store.trust().roster, &members, &census.absent);
@@ -336,7 +336,8 @@ async fn expel_guest(
         .problems
         .extract_if(.., |_, problem| *problem == KeyProblem::Away);
     let away = BTreeSet::from_iter(away.map(|(name, _)| name));
-    // Other problems only affect hosts that cannot serve guests, so they do not matter here.
+    // Other problems only affect hosts that cannot serve guests, so they do not matter when
+    // revoking a guest.
     let may_serve =
         |problem: &KeyProblem| matches!(problem, KeyProblem::Silent(_) | KeyProblem::NoKey);
     change.problems.retain(|_, problem| may_serve(problem));
@@ -362,7 +363,7 @@ fn reject_if_any<'a>(
     }
 }
 
-/// Names of the hosts that a census has not reached.
+/// Names of the hosts whose rosters could not be collected before an expulsion.
 struct Census {
     /// Members that did not respond.
     silent: BTreeSet<String>,
@@ -370,8 +371,8 @@ struct Census {
     absent: BTreeSet<String>,
 }
 
-/// Collects the rosters of all members, since only hosts in this agent's roster survive the
-/// expulsion.
+/// Collects the rosters of all members before an expulsion. This is needed because only hosts in
+/// this agent's roster stay trusted afterwards.
 async fn take_census(
     store: &Arc<KeyStore>,
     subject: &str,

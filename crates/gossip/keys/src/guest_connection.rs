@@ -1,5 +1,6 @@
-//! The handshake of a guest's connection to a member. TLS authenticates the guest, and the pass in
-//! the member's greeting authenticates the member. The `guest` crate defines the later messages.
+//! The handshake between a guest (a non-member machine that may use the cluster's services) and a
+//! member. TLS authenticates the guest. The member authenticates itself with a pass, a proof of key
+//! possession, in its hello message. The `guest` crate defines the later messages.
 
 use std::{collections::BTreeSet, io};
 
@@ -93,7 +94,7 @@ impl GuestClient {
     }
 }
 
-/// A client that claims to be a guest, and waits for the member's greeting.
+/// A client that claims to be a guest, and waits for the member's hello message.
 #[derive(Debug)]
 pub struct IncomingGuest {
     pub(crate) connection: PeerConnection,
@@ -108,8 +109,8 @@ impl IncomingGuest {
         self.connection.peer
     }
 
-    /// Sends the member's greeting, which rejects the guest unless this agent `is_serving`. Returns
-    /// the connection if the guest was accepted and wants to follow the catalog.
+    /// Sends the member's hello message, which rejects the guest unless this agent `is_serving`.
+    /// Returns the connection if the guest was accepted and wants to follow the catalog.
     ///
     /// # Errors
     /// If the connection fails.

@@ -1,8 +1,9 @@
-//! The join line of a guest.
+//! The join line of a guest: a non-member machine that may use the cluster's services.
 //!
-//! A guest stores nothing. From the secret in its join line it derives its key pair and the key for
-//! the members' passes. The roster holds only the pair's fingerprint and the pass key, so every
-//! member can admit the guest, but none can impersonate it.
+//! A guest stores nothing. It derives two things from the secret in its join line: its key pair,
+//! and the *pass key* with which members prove their identity to it. The roster holds only the key
+//! pair's fingerprint and the pass key. So every member can admit the guest, but none can
+//! impersonate it.
 
 use std::io;
 
@@ -16,7 +17,7 @@ use crate::{
     token::{GUEST, JoinToken, TokenError},
 };
 
-/// Content of a guest's line.
+/// The parsed join line of a guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GuestLine {
     secret: Key,
@@ -76,7 +77,8 @@ impl GuestLine {
         KeyPair::new(&self.host_key()).fingerprint
     }
 
-    /// See [`catalog::GuestAccess::key`].
+    /// Returns the key with which members authenticate to this guest; see
+    /// [`catalog::GuestAccess::key`].
     pub fn pass_key(&self) -> TunnelKey {
         self.derive(b"members' passes")
     }

@@ -15,8 +15,8 @@ use super::{key_file::parse_key, token::JoinToken};
 /// Maximum number of retired keys that are remembered.
 const RETIRED_MAX: usize = 16;
 
-/// Protection of gossip. A change passes through `Mixed`, so that hosts one step apart can
-/// communicate.
+/// Encryption mode of gossip. A switch between `Open` and `Private` passes through `Mixed`, so that
+/// hosts that have not switched yet can still communicate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Protection {
@@ -67,7 +67,7 @@ impl StoredKeys {
 pub struct KeyDocument {
     /// Number of changes since the cluster began.
     pub revision: u64,
-    /// Protection of gossip.
+    /// Whether gossip is encrypted, and whether plain text is accepted.
     pub protection: Protection,
     /// The primary key, which encrypts outgoing gossip.
     key: Key,
@@ -110,7 +110,7 @@ impl KeyDocument {
         stored.cloned().unwrap_or_else(|| Self::from_token(token))
     }
 
-    /// The key that encrypts.
+    /// Returns the primary key, which encrypts outgoing gossip.
     pub fn primary(&self) -> &Key {
         &self.key
     }
@@ -159,7 +159,7 @@ impl KeyDocument {
         self.has_next() || self.has_old() || self.protection != Protection::Private
     }
 
-    /// Whether a key is being distributed that does not encrypt yet.
+    /// Whether a new key is being distributed, but is not used for encryption yet.
     pub fn has_next(&self) -> bool {
         self.next.is_some()
     }
@@ -174,7 +174,7 @@ impl KeyDocument {
         self.next.as_ref()
     }
 
-    /// The next revision with another protection.
+    /// Returns the next revision of the document, with the given encryption mode.
     #[must_use]
     pub fn with_protection(&self, protection: Protection) -> Self {
         Self {
@@ -247,7 +247,7 @@ impl KeyDocument {
         let encoded = Zeroizing::new(sys::json::encode_text(&form));
         let texts = [form.key].into_iter().chain(form.next).chain(form.old);
         let texts = texts.chain(form.retired).chain(form.token);
-        // The form has copies of the keys, which must not stay in freed memory.
+        // The serialisable struct holds copies of the keys, which must not stay in freed memory.
         for mut text in texts {
             text.zeroize();
         }

@@ -1,23 +1,27 @@
 //! An agent's gossip keys, and the rules for which hosts may have them. Errors and log lines never
-//! contain any part of a key. `memberlist` implements the encryption.
+//! contain any part of a key. The `memberlist` crate implements the encryption.
 //!
 //! A host gets its keys in one of two ways:
 //!
-//! - `key_file`: from environment variables or a file, which the operator changes on every host;
-//! - `token`: from a join line, which has the key or an invitation. Then the agents keep and change
-//!   the keys themselves.
+//! - Operator-managed (module `key_file`): from environment variables or a file, which the operator
+//!   changes on every host.
+//! - Agent-managed (module `token`): from a join line, which contains a key or an invitation. The
+//!   agents then store and rotate the keys themselves.
 //!
-//! | module | job |
+//! | module | responsibility |
 //! |---|---|
-//! | `key_document`, `roster` | the keys; the hosts, invitations and expulsions |
-//! | `trust` | the rules for both: which host gets the keys, and how two states merge |
-//! | `store` | the state of this agent, in use and on disk |
-//! | `peer_connection`, `exchange` | TLS between agents; the exchange of that state |
-//! | `guest_line`, `guest_connection` | the lines of guests; the beginning of their connections |
-//! | `background_sync` | the exchanges that an agent begins by itself |
-//! | `join` | the way of a host into a cluster |
-//! | `rotation`, `commands` | the steps of a change; `invite` and `expel` |
-//! | `problems` | faults that last, such as a change that was left half done |
+//! | `key_document` | the gossip keys and the progress of a key change |
+//! | `roster` | the known hosts, invitations, expulsions and guests |
+//! | `trust` | which hosts may get the keys, and how two agents' keys and rosters merge |
+//! | `store` | this agent's keys and roster, in memory and on disk |
+//! | `peer_connection` | TLS connections between agents |
+//! | `exchange` | the protocol that exchanges keys and rosters |
+//! | `guest_line`, `guest_connection` | join lines and handshakes of guests (non-member clients) |
+//! | `background_sync` | key exchanges that an agent starts by itself |
+//! | `join` | joining a cluster |
+//! | `rotation` | cluster-wide key changes |
+//! | `commands` | the `invite` and `expel` commands |
+//! | `problems` | reports of persistent problems, such as a half-finished key change |
 
 pub mod background_sync;
 pub mod commands;

@@ -1,5 +1,6 @@
-//! TLS connections between agents at their gossip ports, in which both sides prove their host keys.
-//! A message is its length in four bytes, and JSON. Each side begins with a [`Hello`].
+//! TLS connections between agents on their gossip ports. Both sides authenticate with their host
+//! keys. Each message is a four-byte length followed by JSON, and each side starts with a
+//! [`Hello`].
 
 use std::{fmt, io, net::SocketAddr, sync::Arc};
 
@@ -26,7 +27,7 @@ use crate::{
 
 /// Name and version of the protocol, for ALPN.
 const PROTOCOL: &[u8] = b"sidecar-call/1";
-/// Maximum length of a greeting. Small, because any untrusted machine may send one.
+/// Maximum length of a hello message. Small, because any untrusted machine may send one.
 const HELLO_BYTES_MAX: usize = 8 << 10;
 /// Maximum length of a message from a trusted peer.
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
@@ -63,7 +64,7 @@ pub(crate) struct Hello {
     /// From a client without keys: the secret of its invitation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) invitation: Option<Secret>,
-    /// From a [candidate](crate::join::trial_join): its gossip address.
+    /// From a client that [tests a join line](crate::join::trial_join): its gossip address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) candidate: Option<SocketAddr>,
     /// From a guest: why it connects.
@@ -89,7 +90,7 @@ pub enum GuestPurpose {
     /// The guest subscribes to the catalog and its changes.
     Follow,
     /// The guest only tests whether this host is reachable. The connection closes after the
-    /// greetings.
+    /// hello messages.
     Probe,
 }
 
@@ -153,7 +154,7 @@ impl HostIdentity {
         })
     }
 
-    /// Returns a greeting with these passes.
+    /// Builds this host's hello message with the given passes (proofs that it has gossip keys).
     pub(crate) fn hello(&self, passes: Vec<Pass>) -> Hello {
         Hello {
             name: self.name.clone(),
@@ -222,7 +223,7 @@ impl PeerConnection {
         decode(&self.receive_bytes(bytes_max).await?)
     }
 
-    /// Receives the greeting, and returns it with the peer that it describes.
+    /// Receives the hello message, and returns it with the peer that it describes.
     pub(crate) async fn receive_hello(&mut self) -> io::Result<(Hello, Peer)> {
         let greeting: Hello = self.receive_up_to(HELLO_BYTES_MAX).await?;
         let peer = Peer {

@@ -27,10 +27,10 @@ const MANUAL_CHANGE_TIME_MAX: Duration = Duration::from_secs(3600);
 /// Interval between checks of the number of operator-managed keys.
 const COUNT_INTERVAL: Duration = Duration::from_secs(2);
 const FINISH_COMMAND: &str = "sudo sidecar join-token --finish";
-/// Remedy and command for a single host without a key.
+/// Suggested fix for a standalone host without a key. It is followed by the command [`INVITE`].
 pub const INVITE_AND_JOIN: &str = "to join a cluster, paste an invitation from one of its members into \
                                    `sudo sidecar join`; to create a cluster";
-/// See [`INVITE_AND_JOIN`].
+/// The command that creates an invitation; see [`INVITE_AND_JOIN`].
 pub const INVITE: &str = "sudo sidecar invite";
 
 /// Returns the problem to report for an agent that starts without keys and seeds, although an
@@ -58,7 +58,7 @@ async fn report_changes(store: &KeyStore) {
     let mut trust_rx = store.subscribe();
     loop {
         let trust = trust_rx.borrow_and_update().clone();
-        // An expulsion retires the old key by itself, so the operator need not be told to.
+        // An expulsion retires the old key automatically, so do not ask the operator to do it.
         reporter.set(old_key_problem(&trust.document).filter(|_| !trust.has_compromised_key()));
         let is_other = |newer: &Arc<Trust>| {
             newer.document != trust.document
@@ -84,7 +84,8 @@ async fn report_line(store: &KeyStore, line: JoinLineSource) {
         let expulsion = store
             .expulsion()
             .map(|command| expelled_problem(command, line));
-        // Only a line from the settings matters: a stored line would be lost along with the keys.
+        // Warn about an outdated join line only if it comes from `SIDECAR_JOIN`. A line in the
+        // state directory is no fallback anyway: it would be lost along with the keys.
         let is_retired = line == JoinLineSource::Setting && store.has_retired_line();
         reporter.set(expulsion.or_else(|| is_retired.then(retired_line_problem)));
         // Cannot fail: the store owns the sender.
@@ -115,7 +116,7 @@ pub async fn report_shared_pair(own: String, gossip: Handle) {
     let mut members_rx = gossip.members_changed();
     loop {
         let members = members_rx.borrow_and_update().clone();
-        // A renamed host has both names for a moment.
+        // Wait before reporting: a renamed host is briefly a member under both of its names.
         let has_lasted = timeout(STEP_TIME_MAX, members_rx.changed()).await.is_err();
         let problem = shared_pair_problem(&own, &members);
         if has_lasted || problem.is_none() {
@@ -158,7 +159,8 @@ fn compromised_key_problem(trust: &Trust) -> Option<Problem> {
     })
 }
 
-/// Returns the problem of a rotation that waits for its operator.
+/// Returns the problem to report while an old key stays valid, because the operator has not
+/// finished the rotation.
 fn old_key_problem(document: &KeyDocument) -> Option<Problem> {
     document.has_old().then(|| {
         Problem::warning("keys", "an old key is still valid")

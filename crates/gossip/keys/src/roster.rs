@@ -1,12 +1,14 @@
 //! The roster: a cluster's hosts by key fingerprint, and its invitations, expulsions and guests. No
 //! I/O.
 //!
-//! Expulsions are only ever added. Each agent enrols the hosts that authenticate to it, so host
-//! lists differ between agents, and merging rosters takes their union. There is one exception,
-//! because an expelled machine could enrol with a new key pair at an agent that has missed the
-//! expulsion. When an agent learns of an expulsion, it keeps a host only if the roster with that
-//! expulsion lists the host too, or if the host was admitted by an invitation that the expelled
-//! machine cannot have had.
+//! Expulsions are only ever added. Each agent adds (*enrols*) the hosts that authenticate to it, so
+//! host lists differ between agents. A merge normally takes the union of two host lists.
+//!
+//! The exception is a merge in which one roster has missed an expulsion. The expelled machine may
+//! have enrolled in that roster with a new key pair. So a host from that roster is kept only if:
+//!
+//! - the other roster lists it too, or
+//! - it was admitted by an invitation that the expelled machine cannot have had.
 //!
 //! The same serialised form is used in the state directory and in messages, so fields may be added,
 //! but never changed.
@@ -22,7 +24,7 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of hosts. Beyond it, the least recently seen hosts are evicted.
 const HOSTS_MAX: usize = 16_384;
-/// Maximum number of expulsions. None can be forgotten.
+/// Maximum number of expulsions. They are never evicted from the roster.
 pub const EXPULSIONS_MAX: usize = 4096;
 /// Maximum number of invitations. `USES_MAX` is the maximum number of hosts that one admits.
 pub const INVITATIONS_MAX: usize = 256;
@@ -42,7 +44,7 @@ pub type Id = Fingerprint;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Roster {
-    /// Hosts that get the keys after an expulsion, even if they were away.
+    /// The enrolled hosts. They get the new keys after an expulsion, even if they were offline.
     pub hosts: BTreeMap<Fingerprint, Enrolment>,
     /// Invitations, by the fingerprint of their secret.
     pub invitations: BTreeMap<Id, Invitation>,
@@ -158,8 +160,8 @@ impl Invitation {
     }
 }
 
-/// For each side of a merge, whether it knew all of the other's expulsions, so that its host list
-/// can be trusted.
+/// For each of two rosters being merged, whether its host list can be trusted. That is the case if
+/// it already had all of the other roster's expulsions.
 #[derive(Clone, Copy)]
 struct TrustedSides {
     ours: bool,
@@ -212,7 +214,8 @@ impl Roster {
         }
     }
 
-    /// Whether two rosters differ at most in their hosts, which are learned again after a restart.
+    /// Whether two rosters are equal apart from their host lists. Those need not be saved at once,
+    /// because hosts enrol again after a restart.
     pub(crate) fn eq_ignoring_hosts(&self, other: &Self) -> bool {
         self.invitations == other.invitations
             && self.expulsions == other.expulsions
@@ -277,16 +280,17 @@ impl Roster {
         self.merge_expulsions(theirs.expulsions);
         self.merge_invitations(theirs.invitations);
         self.merge_guests(theirs.guests);
-        // One side's expulsion may cancel an invitation or guest that only the other side knew.
-        // Merge the hosts afterwards, since a cancelled invitation vouches for no host.
+        // An expulsion from one roster may cancel an invitation or guest from the other. Do this
+        // before merging the hosts, since a cancelled invitation must not keep a host in the
+        // roster.
         self.apply_expulsions();
         self.merge_hosts(theirs.hosts, vetted);
     }
 
     fn merge_expulsions(&mut self, theirs: BTreeMap<Id, Expulsion>) {
         for (id, expulsion) in theirs {
-            // The sets can differ: each side adds the keys of hosts that it finds have missed the
-            // expulsion.
+            // Unite the sets of compromised keys. They can differ, because an agent adds the keys
+            // of any peer that has missed the expulsion.
             let compromised = expulsion.compromised.clone();
             let own = self.expulsions.entry(id).or_insert(expulsion);
             own.compromised.extend(compromised);
@@ -306,8 +310,8 @@ impl Roster {
 
     fn merge_guests(&mut self, theirs: BTreeMap<Fingerprint, Guest>) {
         for (fingerprint, guest) in theirs {
-            // A revocation always wins. Of two, all hosts keep the later one, in whatever order
-            // they learn them.
+            // A revocation always wins. If both sides have one, keep the later, so that the result
+            // does not depend on the merge order.
             let ended = guest.ended.clone();
             let own = self.guests.entry(fingerprint).or_insert(guest);
             own.ended = own.ended.take().max(ended);
@@ -316,9 +320,9 @@ impl Roster {
 
     /// Merges the host lists, dropping hosts that may be an expelled machine with a new key pair.
     fn merge_hosts(&mut self, theirs: BTreeMap<Fingerprint, Enrolment>, vetted: TrustedSides) {
-        // A side that missed an expulsion kept enrolling anyone with the old key. So a host that
-        // only that side knows needs an invitation to vouch for it. A legitimate host without one
-        // is enrolled again when it shows a newer key.
+        // An agent that missed an expulsion kept enrolling anyone with the old key. So a host that
+        // only that agent lists is kept only if a valid invitation admitted it. A legitimate host
+        // that is dropped here enrols again once it proves that it has a newer key.
         let invited = self.validly_invited_hosts();
         self.hosts
             .retain(|host, _| vetted.ours || theirs.contains_key(host) || invited.contains(host));

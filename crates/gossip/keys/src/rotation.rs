@@ -3,11 +3,11 @@
 //!
 //! | change | steps |
 //! |---|---|
-//! | rotate | all accept a new key; all encrypt with it |
-//! | finish a rotation | the old key is no longer valid |
-//! | finish a conversion | all encrypt; nobody accepts plain text |
-//! | expel | as for a rotation and its end, but the expelled host gets no key, and no other host stops it |
-//! | open | all accept plain text; all send it |
+//! | rotate | all hosts accept a new key; then all encrypt with it |
+//! | finish a rotation | all hosts retire the old key |
+//! | finish a switch to encryption | all hosts encrypt; then all reject plain text |
+//! | expel | rotate and finish, but the expelled host gets no key, and no other host can block the change |
+//! | open (turn encryption off) | all hosts accept plain text; then all send it |
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -236,8 +236,9 @@ pub fn new_key() -> Result<Key, ChangeError> {
     crate::random_key().map_err(|_| ChangeError::NoRandomness)
 }
 
-/// Carries out a key change, or resumes an interrupted one. Hosts in `without` may lose contact. An
-/// expulsion contacts them only in its last round, so that they do not delay it.
+/// Carries out a key change, or resumes an interrupted one. The hosts named in `without` do not
+/// block the change, and may lose contact with the cluster. An expulsion contacts them only in its
+/// last round, so that they do not delay it.
 ///
 /// # Errors
 /// If the change is not possible in the current state, or `without` names an unknown host.
@@ -255,7 +256,7 @@ pub async fn change(
     run.check_names().await?;
     let previous = store.document();
     run.begin().await?;
-    // Each round follows a change of the keys, here or by another agent, or the death of a member.
+    // Another round is needed whenever this or another agent changes the keys, or a member dies.
     for _ in 0..ROUNDS_MAX {
         let document = store.document();
         let mut report = run.distribute(&document).await;
@@ -324,8 +325,8 @@ impl ChangeRun<'_> {
                 Some(first.ok_or(ChangeError::Unfinished)?)
             }
             KeyChange::Finish if next.is_none() => return Err(ChangeError::Finished),
-            // Operators of hosts with their own keys can allow plain text only after all others
-            // accept it.
+            // Always take the first step, accepting plain text: hosts with operator-managed keys
+            // can only be switched to plain text after all other hosts accept it.
             KeyChange::Open if document.protection == Protection::Private => next,
             _ => None,
         };
@@ -413,8 +414,8 @@ impl ChangeRun<'_> {
         let saving = store.clone();
         let survives_restart = blocking(move || saving.survives_restart()).await;
         let own = store.identity().name.clone();
-        // A host that another member reports as offline does not count as such if it is a member
-        // here, or has fetched the key.
+        // Another member may report a host as offline. Ignore that if this agent sees the host as a
+        // member, or the host has fetched the key.
         for name in away
             .difference(&(&present | &supplied))
             .filter(|name| **name != own)

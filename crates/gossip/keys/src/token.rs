@@ -5,10 +5,12 @@
 //! sidecar1-  base64url of:  flags  length  key  length  cluster name  seeds, separated by commas  CRC-32 of all before
 //! ```
 //!
-//! An invitation has a secret and the inviter's fingerprint in place of the key, and a comma before
-//! its seeds. Versions 0.2.0 and 0.3.0 take it for a token whose key has been retired, and go on
-//! with the stored keys. So a downgrade keeps an invited host in its cluster. The line of a
-//! [guest](crate::guest_line) has its secret in place of the key, and a flag.
+//! In an invitation, the key field holds a secret and the inviter's fingerprint, and the seeds
+//! start with a comma. Versions 0.2.0 and 0.3.0 read an invitation as a token with a retired key,
+//! and continue with their stored keys. So an invited host stays in its cluster after a downgrade.
+//!
+//! In the join line of a [guest](crate::guest_line), the key field holds the guest's secret, and a
+//! flag is set.
 
 use std::{fmt, io};
 
@@ -18,9 +20,9 @@ use memberlist::Key;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-/// Variable that holds the token.
+/// Environment variable that holds the join token.
 pub const VARIABLE: &str = "SIDECAR_JOIN";
-/// Gossip port of the seeds without one.
+/// Default gossip port for seeds that do not specify a port.
 pub const SEED_PORT: u16 = 7946;
 /// Beginning of every token.
 pub const PREFIX: &str = "sidecar1-";

@@ -1,15 +1,15 @@
 //! The rules for which hosts may get the gossip keys. No I/O.
 //!
-//! An expulsion *compromises* the gossip keys that the expelled host may have. A host that was not
-//! expelled is trusted if it shows
+//! A *pass* is a host's proof that it has a gossip key. A key is *compromised* if an expelled host
+//! may have it. A host that was not expelled is trusted in two cases:
 //!
-//! - a pass for a valid key that is not compromised, as a host with the current join line does; or
-//! - a pass for a compromised key, and is in the roster: it is in the middle of the change, or was
-//!   offline. Once an operator has finished a later rotation, that key stops working, like every
-//!   old key.
+//! - It shows a pass for a valid key that is not compromised, as a host with the current join line
+//!   does.
+//! - It shows a pass for a compromised key and is in the roster. Such a host has not received the
+//!   new key yet, or was offline. This works until an operator finishes a later rotation.
 //!
-//! Keys and expulsions always travel together, so a key that was made after an expulsion reaches
-//! only hosts that know of it.
+//! Keys and expulsions are always sent together. So a key that was created after an expulsion only
+//! reaches hosts that know of that expulsion.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
@@ -32,7 +32,7 @@ const READMIT_WINDOW: Duration = Duration::from_secs(120);
 pub struct Trust {
     /// The gossip keys.
     pub document: KeyDocument,
-    /// The hosts.
+    /// The known hosts, invitations, expulsions and guests.
     pub roster: Roster,
 }
 
@@ -43,7 +43,8 @@ pub struct Peer {
     pub fingerprint: Fingerprint,
     /// The name that it claims.
     pub name: String,
-    /// The peer's passes, starting with those for its valid keys, in keyring order.
+    /// The peer's proofs that it has gossip keys. Those for its valid keys come first, in keyring
+    /// order.
     pub passes: Vec<Pass>,
 }
 
@@ -100,7 +101,7 @@ fn id_of(key: &Key) -> Id {
 }
 
 impl Peer {
-    /// Whether the peer has shown a pass for this gossip key.
+    /// Whether the peer has proved that it has this gossip key.
     pub(crate) fn has_key(&self, key: &Key) -> bool {
         has_pass(
             self.fingerprint,
@@ -110,15 +111,15 @@ impl Peer {
     }
 }
 
-/// Returns the passes of a host for these gossip keys.
+/// Computes a host's passes: its proofs that it has each of these gossip keys.
 pub(crate) fn passes<'a>(host: Fingerprint, keys: impl Iterator<Item = &'a Key>) -> Vec<Pass> {
     let pass = |key: &Key| Pass::new(&derive_key(key.secret_bytes()), host);
     keys.map(pass).collect()
 }
 
 impl Trust {
-    /// Returns the passes of `host` for all known keys. Passes for retired keys authenticate it to
-    /// a peer that was offline.
+    /// Computes the passes (proofs of key possession) of `host` for all known keys. Retired keys
+    /// are included, so that a peer that was offline during a key change can verify one.
     pub(crate) fn passes(&self, host: Fingerprint) -> Vec<Pass> {
         passes(host, self.document.keys().chain(self.document.retired()))
     }
@@ -177,9 +178,9 @@ impl Trust {
         Ok(())
     }
 
-    /// Redeems an invitation created by the host `own` for a peer, and gives the peer a member's
-    /// passes. For a short time the peer may ask again, in case it lost the response or first asked
-    /// as a candidate.
+    /// Redeems for `peer` an invitation that this host (`own`) created, and from then on treats the
+    /// peer as having the gossip keys. For a short time the peer may redeem it again, in case it
+    /// lost the response or its first request was a trial join.
     pub(crate) fn admit(
         &mut self,
         own: Fingerprint,

@@ -125,8 +125,8 @@ fn respond(store: &KeyStore, question: &KeyQuery) -> Option<KeyResponse> {
     if !store.gossip()?.members().iter().any(lacks_host_key) {
         return None;
     }
-    // Adopt before responding: the agent that coordinates a change takes the response as
-    // confirmation that this host has its key document.
+    // Adopt the sender's keys before responding: the agent that coordinates a key change takes the
+    // response as confirmation that this host has them.
     store.update(|trust| adopt(trust, theirs));
     Some(KeyResponse {
         survives_restart: store.survives_restart(),

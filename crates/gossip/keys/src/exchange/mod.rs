@@ -1,15 +1,16 @@
-//! The exchange of keys and rosters over a peer connection. Both sides are up to date afterwards.
+//! The exchange of gossip keys and rosters between two agents over TLS. Both sides are up to date
+//! afterwards.
 //!
 //! ```text
-//! client                      server
-//!   greeting        ──▶       judges and enrols the client, or spends its invitation
-//!   judges, enrols  ◀──       greeting
-//!   keys, roster    ──▶       merges and saves
-//!   merges, saves   ◀──       keys, roster, state of its disk
+//! client                            server
+//!   hello                 ──▶       authorises and enrols the client, or redeems its invitation
+//!   authorises, enrols    ◀──       hello
+//!   keys, roster          ──▶       merges and saves
+//!   merges, saves         ◀──       keys, roster, whether they are saved
 //! ```
 //!
-//! Each side authorises the other again against the exact state that it sends, since an expulsion
-//! may arrive during the connection.
+//! An expulsion may arrive while the connection is open. So just before a side sends its keys and
+//! roster, it authorises the peer again against exactly that state.
 
 mod all_members;
 pub mod compat;
@@ -46,7 +47,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout for a whole exchange. An agent saves the keys before it responds, and its disk may be
 /// busy.
 pub(crate) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for connecting back to a candidate. Allows for one lost SYN.
+/// Timeout for connecting back to a host that asks to join, to test its reachability. Allows for
+/// one lost SYN.
 const CONNECT_BACK_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Wire form of the key document and the roster.
@@ -70,11 +72,11 @@ pub(crate) struct HolderStatus {
     pub(crate) survives_restart: bool,
     /// Names of the members that the agent considers offline; see [`KeyStore::absent_members`].
     pub(crate) absent: BTreeSet<String>,
-    /// Names of the followers that have fetched the current key; see
+    /// Names of the detached hosts (followers) that have fetched the current key; see
     /// [`KeyStore::synced_followers`].
     #[serde(default)]
     pub(crate) supplied: BTreeSet<String>,
-    /// For a candidate: why the server could not connect back to the candidate's address.
+    /// For a client that asks to join: why the server could not connect back to its address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) cannot_connect: Option<String>,
 }
@@ -158,7 +160,7 @@ pub(crate) enum SyncScope {
 
 impl TrustMessage {
     /// Builds the message for a peer, if the peer is trusted. `expulsions` is the digest from the
-    /// peer's greeting; if it matches ours, the host list is omitted.
+    /// peer's hello message; if it matches ours, the host list is omitted.
     fn for_peer(trust: &Trust, peer: &Peer, expulsions: Option<Id>) -> Result<Self, Rejection> {
         trust.authorize(peer)?;
         let roster = match expulsions == Some(trust.roster.expulsions_digest()) {
@@ -218,7 +220,7 @@ impl KeyStore {
         .await
     }
 
-    /// The client's part after the greetings.
+    /// Runs the client side of a key exchange, after the hello messages.
     async fn finish_exchange(
         self: &Arc<Self>,
         mut connection: PeerConnection,
@@ -317,7 +319,7 @@ impl KeyStore {
         }
     }
 
-    /// The server's part after the client's greeting.
+    /// Runs the server side of a key exchange, after the client's hello message.
     async fn answer(
         self: &Arc<Self>,
         mut connection: PeerConnection,
@@ -331,7 +333,8 @@ impl KeyStore {
         let peer = received.map_err(io::Error::other)?;
         if let Some(share) = connection.receive::<Option<TrustMessage>>().await? {
             let (news, peer) = (share.decode()?, peer.clone());
-            // A rejection is detected again below, and sent to the client there.
+            // Ignore a rejection here: the check is repeated below, and its result is sent to the
+            // client.
             let _ = self
                 .update_async(move |trust| trust.merge_from_peer(&peer, news, now()))
                 .await;
@@ -361,7 +364,8 @@ impl KeyStore {
         Ok(())
     }
 
-    /// Checks that a candidate's address is reachable, which the candidate cannot test itself.
+    /// Connects back to a host that asks to join (the `candidate`), which cannot test by itself
+    /// whether its address is reachable.
     async fn connect_back(&self, candidate: Option<SocketAddr>) -> io::Result<()> {
         if let Some((gossip, address)) = self.gossip().zip(candidate) {
             with_timeout(CONNECT_BACK_TIMEOUT, gossip.connect(address)).await?;
@@ -369,7 +373,8 @@ impl KeyStore {
         Ok(())
     }
 
-    /// Enrols a client by its passes or its invitation.
+    /// Adds a client to the roster if it proves that it has a gossip key, or presents an
+    /// invitation.
     async fn enrol_client(
         self: &Arc<Self>,
         greeting: &Hello,
@@ -390,8 +395,8 @@ impl KeyStore {
         let (own, invitation) = (self.identity().fingerprint, greeting.invitation.clone());
         self.update_async(move |trust| {
             if let Some(twin) = twin {
-                // Authorise on a copy, so that an untrusted host learns no member's address and a
-                // candidate does not use up its invitation.
+                // Authorise on a copy of the state first, so that an untrusted host learns no
+                // member's address, and a trial join does not use up its invitation.
                 enrol(&mut trust.clone(), own, invitation.as_ref(), &mut peer)?;
                 return Err(Rejection::NameTaken(twin.addr));
             }
@@ -422,14 +427,15 @@ fn enrol(
     }
 }
 
-/// Compares a peer's keys with `document`, using the passes that the peer sent.
+/// Compares a peer's gossip keys with those in `document`, using the passes (proofs of key
+/// possession) that the peer sent.
 fn compare_manual_keys(
     document: &KeyDocument,
     mut peer: Peer,
     switches: EncryptionFlags,
 ) -> ManualKeyStatus {
     let all = peer.clone();
-    // The first pass belongs to the peer's primary key.
+    // Keep only the first pass, which is the proof for the peer's primary key.
     peer.passes.truncate(1);
     let encrypts_with_key = peer.has_key(document.primary());
     ManualKeyStatus::new(

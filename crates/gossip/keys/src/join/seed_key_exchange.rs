@@ -21,7 +21,7 @@ use crate::{
     trust::Rejection,
 };
 
-/// The keys of an agent as its [`cluster_state::join::Joiner`] needs them.
+/// Adapter through which [`cluster_state::join::Joiner`] fetches gossip keys from the seeds.
 #[derive(Debug)]
 pub struct SeedKeys(pub Arc<KeyStore>);
 
@@ -108,7 +108,9 @@ impl SeedKeys {
         if outcomes.iter().any(Result::is_ok) {
             return RenewalOutcome::Renewed;
         }
-        // A host that has missed a change is refused by hosts that still show a pass for its key.
+        // A seed that has merely changed its keys still proves that it knows this host's old key.
+        // So if this host was a member before, a seed without that proof belongs to another
+        // cluster.
         let was_member = self.0.trust().roster.hosts.len() > 1;
         let reasons = seeds.iter().zip(outcomes).filter_map(|(seed, outcome)| {
             let error = match outcome.err()? {

@@ -1,9 +1,9 @@
 //! Tests a join line for `sidecar join`: the host asks the line's cluster for admission while its
 //! agent keeps running unchanged.
 //!
-//! A candidate is a key store without a directory. It connects as the agent would after a restart
-//! with the line, and with the key pair that the agent would have. So an invitation that has
-//! admitted the candidate admits that agent again.
+//! The test uses a *candidate*: a temporary key store that is not saved to disk. The candidate
+//! connects just as the agent would after restarting with the join line, and with the same key
+//! pair. So an invitation that has admitted the candidate also admits the restarted agent.
 
 use std::{io, net::SocketAddr, sync::Arc};
 
@@ -30,7 +30,7 @@ use crate::{
 #[derive(Debug)]
 pub struct Candidate {
     store: Arc<KeyStore>,
-    /// Relation of the line to the keys on disk.
+    /// Whether the keys on disk belong to the join line's cluster.
     pub cluster: StoredCluster,
 }
 

@@ -1,5 +1,5 @@
-//! Proofs that a command may change the keys: files in a directory that only the agent's user and
-//! root can read.
+//! Authorisation of CLI commands that change the keys. A command proves its permission by creating
+//! a *proof*: a randomly named file in a directory that only root and the agent's user can read.
 
 use std::{
     fmt,

@@ -1,9 +1,11 @@
-//! The key pair of this host, in the state directory. The agent makes a new one
+//! This host's key pair, stored in the state directory. The agent generates a new pair in two
+//! cases:
 //!
-//! - if the file is a copy: its writer had another name and another address, as for `members.json`;
-//! - for a join line that the host has never seen, so that an expelled machine can be admitted
-//!   again as a new host. The earlier pair is kept until gossip keys are stored for that line, so
-//!   the operator can go back if the line does not work.
+//! - The file was copied from another host: both the name and the address in it differ from this
+//!   host's. `members.json` uses the same rule.
+//! - The host starts with a join line that it has never seen. This lets an expelled machine be
+//!   admitted again as a new host. The previous pair is kept until gossip keys are stored for the
+//!   new line, so the operator can go back if the line does not work.
 
 use std::{io, net::IpAddr};
 
@@ -62,7 +64,7 @@ impl StoredKeyPair {
     }
 }
 
-/// The join lines of a host, by the fingerprints of their keys.
+/// The previous and the new join line of a host, each identified by the fingerprint of its key.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct JoinLineIds {
     /// The join line with which the stored gossip keys were written.

@@ -1,5 +1,5 @@
-//! The join line that `sidecar join` or `sidecar invite` has stored. An agent without a key in its
-//! settings starts with it.
+//! The file in which `sidecar join` and `sidecar invite` store the join line. An agent uses this
+//! line at startup if its settings contain no key.
 //!
 //! `packaging/prerm` reads the file too.
 

@@ -38,7 +38,8 @@ use crate::{
     trust::Trust,
 };
 
-/// Maximum number of followers recorded per key. Further ones count as offline.
+/// Maximum number of detached hosts (followers) recorded as having fetched the current key. Further
+/// ones count as offline.
 const SYNCED_FOLLOWERS_MAX: usize = 1024;
 
 /// The keys of this agent.
@@ -48,7 +49,7 @@ pub struct KeyStore {
     token: JoinToken,
     own: HostIdentity,
     trust_tx: watch::Sender<Arc<Trust>>,
-    /// Locked during a change of the trust.
+    /// Held while the keys or the roster are being modified.
     changing: Mutex<()>,
     /// Locked while the files are written.
     saved: Mutex<SavedState>,
@@ -56,14 +57,15 @@ pub struct KeyStore {
     missed: Mutex<BTreeSet<String>>,
     /// Notified when a member is added to `missed`.
     pub(crate) missed_exchange: Notify,
-    /// Names of the followers that have fetched the keys, and the key that was in use.
+    /// Names of the detached hosts (followers) that have fetched the keys, and the primary key at
+    /// that time.
     synced_followers: Mutex<(BTreeSet<String>, Option<Key>)>,
     /// A key that no other host has. Gossip uses it once this host is expelled.
     isolation_key: Key,
     /// Whether this host is asking another cluster for admission. Two hosts that admitted each
     /// other at once would both be left without keys.
     pub(crate) is_switching_cluster: AtomicBool,
-    /// Present if this store only tests a line, see [`crate::join::trial_join`].
+    /// Set only in the temporary store that tests a join line; see [`crate::join::trial_join`].
     pub(crate) candidacy: Option<Candidacy>,
     /// Set once gossip has started.
     gossip: OnceLock<Handle>,
@@ -178,9 +180,9 @@ impl KeyStore {
         self.gossip_document_of(&self.trust())
     }
 
-    /// Returns the keys for gossip, or a key of its own if this host is expelled. With the old
-    /// keys, it could join a member that has lost its state and restarted with its original join
-    /// line.
+    /// Returns the keys that gossip should use. An expelled host gets a key that no other host has:
+    /// with the old keys, it could join a member that has lost its state and restarted with its
+    /// original join line.
     fn gossip_document_of(&self, trust: &Trust) -> KeyDocument {
         match trust.roster.expulsion_of(self.own.fingerprint) {
             Some(_) => KeyDocument::new(self.isolation_key.clone(), false),
@@ -225,8 +227,8 @@ impl KeyStore {
         (!is_spent && roster.expulsion_of(invited.inviter).is_none()).then_some(invited)
     }
 
-    /// Whether this host has yet to redeem its invitation. Until then, gossip uses the token as its
-    /// key.
+    /// Whether this host has yet to redeem its invitation. Until then, gossip uses the invitation
+    /// as a placeholder key.
     pub(crate) fn lacks_keys(&self) -> bool {
         self.token.is_invitation && *self.trust().document.primary() == self.token.key
     }
@@ -252,8 +254,8 @@ impl KeyStore {
         Some(expulsion.made.clone())
     }
 
-    /// Sets whether this host is asking another cluster for admission. While it is, it admits no
-    /// candidate.
+    /// Sets whether this host is asking another cluster for admission. Meanwhile it rejects hosts
+    /// that ask to join its own cluster.
     pub fn set_switching_cluster(&self, is_moving: bool) {
         self.is_switching_cluster.store(is_moving, Ordering::SeqCst);
     }
@@ -298,7 +300,8 @@ impl KeyStore {
         let _ = self.attachment_rx.set(attachment_rx);
     }
 
-    /// Whether this host fetches the keys after each change, because some members cannot reach it.
+    /// Whether this host is a follower: some members cannot reach it, so it fetches the keys itself
+    /// after each change.
     pub(crate) fn is_follower(&self) -> bool {
         let attachment_rx = self.attachment_rx.get();
         attachment_rx.is_some_and(|attachment_rx| *attachment_rx.borrow() != Attachment::Member)
@@ -321,8 +324,8 @@ impl KeyStore {
             .collect()
     }
 
-    /// Returns the names of the followers that have fetched the current key from this host. They
-    /// may seem offline, but no longer need an old key.
+    /// Returns the names of the detached hosts (followers) that have fetched the current key from
+    /// this host. They may seem offline, but no longer need an old key.
     pub(crate) fn synced_followers(&self) -> BTreeSet<String> {
         let (names, key) = &*lock(&self.synced_followers);
         match key.as_ref() == Some(self.document().primary()) {
@@ -331,7 +334,7 @@ impl KeyStore {
         }
     }
 
-    /// Records that a follower has fetched these keys.
+    /// Records that a detached host (a follower) has fetched these keys.
     pub(crate) fn record_synced_follower(&self, name: String, document: &KeyDocument) {
         let (names, key) = &mut *lock(&self.synced_followers);
         if key.replace(document.primary().clone()).as_ref() != Some(document.primary()) {
@@ -382,8 +385,8 @@ impl KeyStore {
         self.save(Roster::eq);
     }
 
-    /// Writes the keys unless they are on disk, and the roster unless the stored one `is_current`.
-    /// Returns whether the keys are on disk now.
+    /// Saves the keys if they have changed. Also saves the roster, unless `is_current` says that
+    /// the stored one is up to date. Returns whether the keys are on disk now.
     fn save(&self, is_current: fn(&Roster, &Roster) -> bool) -> bool {
         let mut saved = lock(&self.saved);
         if let Some(path) = self.directory.path() {

@@ -1,8 +1,8 @@
 //! Determines the key pair, gossip keys and roster that a host starts with, from its state
 //! directory and its join line.
 //!
-//! Stored keys stay until the cluster of a new line has admitted the host. An expelled host gossips
-//! with a key of its own.
+//! If the join line is for another cluster, the stored keys stay on disk until that cluster has
+//! admitted the host. An expelled host gossips with a key that no other host has.
 
 use std::{io, net::IpAddr};
 
@@ -61,7 +61,7 @@ fn load_identity_for(
     ))
 }
 
-/// Relation of a join line to the stored keys.
+/// Whether the stored keys belong to the cluster of a join line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StoredCluster {
     /// There are no stored keys.
@@ -85,8 +85,8 @@ pub(crate) struct StartupState {
 }
 
 impl StartupState {
-    /// Reads the state directory. Writes only the key pair for a new join line, and keeps the
-    /// current pair. Blocks.
+    /// Loads the state from the state directory. Writes nothing, except that a new join line gets a
+    /// new key pair, which is stored next to the current one. Blocks.
     pub(crate) fn load(
         directory: &StateDirectory,
         token: &JoinToken,

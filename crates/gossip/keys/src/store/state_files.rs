@@ -20,7 +20,7 @@ pub const KEYS_FILE: &str = "gossip-keys.json";
 pub(crate) const KEYS: StateFile = StateFile {
     name: KEYS_FILE,
     version: key_document::VERSION,
-    // Sixteen valid keys and as many retired ones.
+    // Enough for sixteen valid keys and sixteen retired ones.
     bytes_max: 64 << 10,
     kind: RetentionPolicy::Secret,
     loss_effect: "the agent uses the key in its join line",
