@@ -282,7 +282,7 @@ impl CoreTask {
         let mut sent = self.udp.try_send_to(&datagram, to);
         if would_block(&sent) {
             let writable = self.udp.writable();
-            // After a timeout the second attempt fails like the first.
+            // Ignore a timeout: the second send below then fails just as the first did.
             let _ = tokio::time::timeout(SEND_TIMEOUT, writable).await;
             sent = self.udp.try_send_to(&datagram, to);
         }

@@ -9,7 +9,8 @@ use crate::node::Event;
 #[derive(Debug, Default)]
 pub(super) struct EventBacklog {
     by_name: BTreeMap<String, VecDeque<Event>>,
-    /// At most one per name. Kept apart because conflicts do not change the membership.
+    /// Name conflict events, at most one per name. Kept apart because conflicts do not change the
+    /// membership.
     conflicts: BTreeMap<String, Event>,
 }
 
@@ -29,7 +30,8 @@ impl EventBacklog {
                 return;
             }
             Event::Contested => {
-                // Names of members are not empty, so this event precedes all conflicts.
+                // Use the empty key, which no member has as its name, so that this event sorts
+                // before all conflicts.
                 self.conflicts.insert(String::new(), event);
                 return;
             }

@@ -7,12 +7,13 @@
 //! | accept (one) | accepts connections, within the limits of `streams` |
 //! | stream (many) | one connection: reads, encodes, writes; sends commands to the core for the rest |
 //!
-//! The driver adds and removes label and encryption around all bytes that the node reads and
-//! writes.
+//! The driver adds the label and encryption to outgoing bytes, and removes them from incoming
+//! bytes. The node sees only plain messages.
 //!
-//! Events go through a bounded channel. When the application is slow, messages of peers are dropped
-//! and counted (gossip and state exchanges bring the content again), but membership changes are
-//! kept: at most three per member, later ones merged into earlier ones.
+//! Events reach the application through a bounded channel. If the application is slow, peers'
+//! messages are dropped and counted; gossip and state exchanges deliver their content again later.
+//! Membership events are never dropped. They are queued and merged, so that at most three are
+//! pending per member.
 
 mod core;
 mod decode_errors;
@@ -70,10 +71,11 @@ pub trait Delegate: Send + Sync + 'static {
         self.local_state(join)
     }
 
-    /// Returns the first message to `peer` for an exchange without member tables, or `None` if the
-    /// peer does not support that. The message must include `members`, the digest of the local
-    /// table: the application compares digests and calls [`Handle::exchange_tables`] if they
-    /// differ. By default, tables are exchanged.
+    /// Returns the opening message of a state exchange with `peer` that omits the member tables, or
+    /// `None` if the peer does not support that. The default returns `None`.
+    ///
+    /// The message must include `members`, the digest of the local member table. The application
+    /// compares the digests and calls [`Handle::exchange_tables`] if they differ.
     fn initial_state_without_table(&self, peer: &Member, members: u64) -> Option<Bytes> {
         let _ = (peer, members);
         None
@@ -87,9 +89,9 @@ pub trait Delegate: Send + Sync + 'static {
         None
     }
 
-    /// Returns the reply to `theirs`, the state of a member that has not sent its table, or `None`
-    /// to reply with the local table anyway. `members` is the digest of the local table. By
-    /// default, the table is sent.
+    /// Returns the reply to `theirs`, a state that arrived without the sender's member table.
+    /// `members` is the digest of the local member table. `None`, the default, replies with the
+    /// local table anyway.
     fn reply_without_table(&self, theirs: &Bytes, members: u64) -> Option<Bytes> {
         let _ = (theirs, members);
         None

@@ -287,8 +287,8 @@ impl Streams {
         }
         let merge = move |core: &mut CoreTask, now| {
             let merged = core.node.merge(now, remote, join);
-            // Deliver the events first, so that the requester finds them in the event queue after
-            // the reply.
+            // Deliver the merge's events now, so that they are already queued when the caller gets
+            // the result.
             core.deliver_events();
             merged
         };

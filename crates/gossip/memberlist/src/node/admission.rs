@@ -7,10 +7,12 @@
 //! | different | refused | refused |
 //! | one side has none | accepted | accepted if the receiver recognises the cluster |
 //!
-//! Only announcements carry an identity. The members of a refused table therefore become
-//! *outsiders*: their other messages are dropped by address, so that their probes fail and they
-//! remove this node. A node also tells unknown probers its identity in the payload of an ack, which
-//! makes them exchange tables at once.
+//! Only alive messages and member tables carry a cluster identity; pings and other messages do not.
+//! So the members listed in a refused table are remembered by address as *outsiders*, and their
+//! messages are dropped. Their probes of this node then fail, and they remove it.
+//!
+//! When an unknown node pings this one, the ack carries this node's cluster identity. That makes
+//! the sender exchange member tables at once.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -26,8 +28,8 @@ use crate::wire::message::{
     Ack, Alive, FailureReport, Message, MessageRef, NodeState, PushNode, PushPull, socket_addr,
 };
 
-/// How long an outsider's messages are dropped. Covers its suspicion timeout for this node, plus
-/// the time for which it gossips to dead members.
+/// How long messages from a node of another cluster are dropped. Covers that node's suspicion
+/// timeout for this one, plus the time for which it gossips to dead members.
 const OUTSIDER_TTL: Duration = Duration::from_secs(60);
 /// Minimum interval between exchanges with members that do not know this node. Behind NAT, no
 /// member does.
@@ -161,7 +163,8 @@ impl Node {
                 address == address_of(row) || seeds_of(&row.meta) == Some(own.seeds)
             }),
         };
-        // After a restart without stored state, only the settings are left to compare.
+        // After a restart without stored state, the only evidence left is whether the seed settings
+        // match.
         let has_own_settings = |row: &PushNode| match seeds_of(&row.meta) {
             seeds if row.name == self.config.name => seeds.is_none_or(|seeds| seeds == own.seeds),
             seeds => own.seeds != 0 && seeds == Some(own.seeds),
@@ -226,8 +229,8 @@ impl Node {
         }
     }
 
-    /// Whether `meta` contains the mark of a banned node. It may be a member's metadata, or a
-    /// request that repeats part of it.
+    /// Whether `meta` contains one of the byte strings that identify banned nodes. `meta` may be a
+    /// member's metadata, or a request that repeats part of it.
     pub fn is_banned(&self, meta: &[u8]) -> bool {
         let has_mark = |mark: &Bytes| meta.windows(mark.len().max(1)).any(|part| part == mark);
         self.identity.banned.iter().any(has_mark)
@@ -246,8 +249,8 @@ impl Node {
         }
     }
 
-    /// Drops the messages from these addresses for a minute, unless they are or become those of
-    /// members.
+    /// Marks these addresses as belonging to another cluster. Their messages are dropped for a
+    /// minute, unless a member has or gets the same address.
     pub(super) fn add_outsiders(
         &mut self,
         now: Instant,

@@ -1,4 +1,5 @@
-//! Identity of a cluster as members announce it. `identity` has the rules by which a node gets one.
+//! The cluster ID that members announce in their metadata. The `identity` module defines how a node
+//! gets one.
 
 use std::fmt;
 use std::num::NonZeroU64;

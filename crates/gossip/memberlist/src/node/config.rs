@@ -66,8 +66,8 @@ pub struct Config {
     pub advertise_port: Option<u16>,
     /// Opaque metadata, at most 512 bytes. Default none.
     pub meta: Bytes,
-    /// Encoding of the cluster's identity in metadata. Identities are in use if it finds a
-    /// membership in `meta`. Default none, since Go does not support them.
+    /// How the cluster identity is encoded in member metadata. Cluster identities are enabled if
+    /// this codec can decode `meta`. Default none, since Go does not support them.
     pub membership: Option<MembershipCodec>,
     /// Members of a cluster that this node may have left. Their messages are dropped for a minute,
     /// or until a seed lists them. Default none.

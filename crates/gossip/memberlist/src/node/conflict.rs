@@ -1,21 +1,20 @@
-//! Address conflicts: one name announced from two addresses.
+//! Address conflicts: one node name is announced from two addresses.
 //!
-//! In most cases the node has moved: DHCP gave it another address, a new virtual machine took over
-//! the name, or the agent was restarted with other settings. Sometimes two live nodes share a name,
-//! and an announcement may be forged. Pings to both addresses for [`Node::conflict_timeout`]
-//! decide:
+//! Usually the node has moved: DHCP gave it another address, a new virtual machine took over the
+//! name, or the agent restarted with other settings. But two live nodes may also share a name, or
+//! an announcement may be forged. To find out, this node pings both addresses for
+//! [`Node::conflict_timeout`]:
 //!
-//! | old address | new address | |
+//! | old address | new address | conclusion |
 //! | --- | --- | --- |
-//! | answers | | two live nodes: [`Event::Conflict`] |
-//! | silent | answers | the node has moved |
+//! | responds | (either) | two live nodes: [`Event::Conflict`] |
+//! | silent | responds | the node has moved |
 //! | silent | silent | nothing changes |
 //!
-//! A move is announced as a leave message followed by an announcement from the new address.
-//! HashiCorp's memberlist and older agents ignore a new address of a live node, but let a node that
-//! has left return from any address. Both messages travel in one datagram, so that a peer sees no
-//! gap between them. The fork inside Go Sidecar keeps the old address until it has reaped the node,
-//! after 30 s.
+//! A move is announced as a leave message followed by an alive message with the new address. The
+//! leave is needed because HashiCorp's memberlist and older agents accept a new address only for a
+//! node that has left. Both messages share one datagram, so peers never see the node as gone. The
+//! memberlist fork in Go Sidecar keeps the old address until it reaps the node, after 30 s.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -105,9 +104,9 @@ impl Node {
         if is_own {
             self.events.push_back(Event::Contested);
         } else if is_live {
-            // The newcomer learns of the name's owner from any push/pull, but its own alive message
-            // is not gossiped. Forward it to the owner, before the owner mistakes the newcomer's
-            // records for old ones of its own.
+            // The node that claims the name learns of its current owner from any push/pull, but the
+            // owner would not learn of the claim, which is not gossiped. So forward the claim to
+            // the owner, before it mistakes the other node's records for old ones of its own.
             let claim = self.encode(&Message::Alive(alive.clone()));
             self.send(existing, &[claim], false);
         }
@@ -277,8 +276,8 @@ impl Node {
         self.announce_own_move(self.incarnation);
     }
 
-    /// Sends a leave message for the address used up to this incarnation, and announces the current
-    /// one.
+    /// Announces this node's address change: a leave message for the old address, which was used up
+    /// to `incarnation`, then an alive message for the current one.
     fn announce_own_move(&mut self, incarnation: u32) {
         // A leave message at the highest incarnation could never be refuted.
         let left_at = self.incarnation.max(incarnation).min(u32::MAX - 1);

@@ -1,22 +1,19 @@
-//! Verifies push/pull rows and dead messages that contradict the local table.
+//! Verifies dead messages, and rows of a peer's member table, that contradict the local table.
 //!
-//! In Go, a row that lists a live member as dead is an accusation that the receiver gossips, and a
-//! row that lists a dead member as alive makes the receiver gossip its own accusation. When two
-//! parts of a cluster meet again after a partition, every member accuses every other, and as many
-//! refutations follow. Here these rows are not gossiped. A few of the disputed members of each
-//! table are contacted directly, and only those that do not answer become suspect. When several
-//! long-dead members have answered, the others are accepted as alive, too, as soon as a table or an
-//! announcement lists them as alive. Otherwise each would have to refute on its own, and all
-//! members would have to receive each refutation.
+//! Go memberlist gossips every such contradiction. When a partition heals, each side lists the
+//! other side as dead, so the cluster is flooded with suspect messages and refutations. This
+//! implementation does not gossip contradicting rows. It contacts a few of the disputed members
+//! directly, and suspects only those that do not respond.
 //!
-//! Probing detects a member that was wrongly accepted as alive, like any other failed member. This
-//! affects only a member that died while the sender of the table was cut off, and while many others
-//! return.
+//! Once several long-dead members have responded, a partition has evidently healed. The other
+//! long-dead members are then accepted as alive as soon as a table or an alive message lists them.
+//! This saves gossiping one refutation per member. A member that really died during the partition
+//! may be revived by mistake; normal probing then detects its failure again.
 //!
-//! A member that can reach few others declares them dead, and its suspect messages may never have
-//! arrived here. So a member that has responded to this node's probes gets one probe interval to
-//! refute a dead message. This does not delay a real death, since that interval has already passed
-//! during the suspicion.
+//! Dead messages are verified too. A poorly connected member declares others dead, and its earlier
+//! suspect messages may never have arrived here. So a member that has responded to this node's
+//! probes gets one probe interval to refute a dead message. The interval counts from the start of
+//! the suspicion, if there is one, so a real death is not delayed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -135,9 +132,9 @@ impl Node {
         }
     }
 
-    /// Contacts the sampled members after the merge of a table. While many members return, none is
-    /// contacted: the sender of the table probably does not know of the return yet. If it does, the
-    /// next table repeats the contradiction.
+    /// Contacts the sampled disputed members after a peer's member table was merged. Skipped while
+    /// many members are rejoining, because the peer's table is then probably just outdated. A real
+    /// contradiction shows up again in the next table.
     pub(super) fn check_sampled_rows(&mut self, now: Instant) {
         self.conflict_checks.rows_seen = 0;
         if self.conflict_checks.is_mass_rejoin(now) {

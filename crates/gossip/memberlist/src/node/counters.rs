@@ -49,12 +49,12 @@ pub struct Counters {
     pub irrefutable_refused: u64,
     /// Suspect messages resent to restarted members that did not know of them.
     pub accusations_repeated: u64,
-    /// Members contacted directly because a table listed them as dead.
+    /// Members contacted directly because a peer's member table listed them as dead.
     pub accused_asked: u64,
     /// Directly contacted members that refuted the report in time.
     pub accused_answered: u64,
-    /// Long-dead members accepted as alive without a newer incarnation, because others had returned
-    /// with one.
+    /// Long-dead members accepted as alive without a newer incarnation, because many members were
+    /// rejoining at once.
     pub believed_back: u64,
     /// Already refuted suspect or dead messages to which this node replied with its alive message.
     pub old_accusations_answered: u64,

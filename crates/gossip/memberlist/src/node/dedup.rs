@@ -1,16 +1,16 @@
-//! Early filter for messages that would change nothing. In a stable cluster nearly every
-//! announcement is already known. It is recognised before it is copied out of the datagram. The
-//! rules themselves are in `membership`; this module only knows the cases in which they have no
-//! effect.
+//! Early filter for received messages that would change nothing. In a stable cluster, nearly every
+//! alive message is already known, and this filter drops it before it is copied out of the
+//! datagram. The `membership` module has the rules for applying messages.
 
 use super::Node;
 use super::queue::transmit_limit;
 use crate::wire::message::{FailureReport, MessageRef, NodeState, socket_addr};
 
 impl Node {
-    /// Counts a received message as a transmit of the same queued message, while the queue exceeds
-    /// one gossip round. Go memberlist has every node send each message as often as a sole sender
-    /// would have to, so in large clusters many simultaneous joins fill all queues for minutes.
+    /// If a received message is also in the local broadcast queue, counts it as one transmit of the
+    /// queued copy. This applies only while the queue holds more than one gossip round can send. Go
+    /// memberlist does not do this, so in large clusters many simultaneous joins fill all its
+    /// queues for minutes.
     pub(super) fn count_duplicate(&mut self, message: &MessageRef<'_>) {
         let round = self.config.gossip_messages * self.packet_budget;
         if self.membership.bytes() <= round {
@@ -21,7 +21,8 @@ impl Node {
             MessageRef::Dead(dead) => (dead.node, dead.incarnation),
             _ => return,
         };
-        // The queued message about a node is the one that led to its current state.
+        // The queued message about a node always matches its table entry, so compare with the
+        // entry.
         let same = self.table.find(name).is_some_and(|entry| {
             let alive = matches!(message, MessageRef::Alive(_));
             entry.incarnation == incarnation && alive == (entry.state == NodeState::Alive)

@@ -1,12 +1,12 @@
-//! Detached mode, for a node that others cannot reach, for example behind NAT. As a normal member
-//! it would receive no gossip, and would be declared dead and refute that endlessly.
+//! Detached mode, for a node that others cannot reach, for example behind NAT. As a normal member,
+//! it would receive no gossip, and would endlessly be declared dead and refute that.
 //!
-//! A detached node has left as far as the others know. It neither probes, gossips nor merges. Its
-//! table is a copy of a member's, which the application fetches. The application also decides when
-//! the node detaches and attaches.
+//! To the other members, a detached node has left. It does not probe, gossip or merge states.
+//! Instead, the application fetches a member's table, and the node keeps a copy of it. The
+//! application also decides when the node detaches and attaches.
 //!
-//! A detached node remembers the members that leave the copied table: they may have detached too,
-//! and be its only way back to a cluster.
+//! A detached node remembers the members that disappear from the copied table. They may have
+//! detached too, and may be its only way back into a cluster.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -66,7 +66,8 @@ impl Node {
             .extend(partner.map(|target| StreamRequest::join(target.to)));
     }
 
-    /// Applies the fetched table of a member. Returns the digest that the table has at that member.
+    /// Applies the member table fetched from a peer. Returns the digest of that table as the peer
+    /// computes it.
     pub fn copy_table(&mut self, now: Instant, rows: Vec<PushNode>) -> u64 {
         self.advance_clock(now);
         let live = rows
@@ -81,8 +82,8 @@ impl Node {
             self.replace_table(now, rows);
             return digest;
         }
-        // Leave suspect and dead rows to probes and state exchanges. Nodes that the member cannot
-        // reach would refute them at once, and so flap faster.
+        // Skip suspect and dead rows, and leave those to probes and state exchanges. Nodes that the
+        // peer merely cannot reach would refute them at once, and their state would flap faster.
         for row in rows {
             if matches!(row.state, NodeState::Alive | NodeState::Left) {
                 self.merge_node(now, row);

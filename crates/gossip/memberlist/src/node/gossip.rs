@@ -2,8 +2,9 @@
 //! and `sendMsg` in `net.go` of the memberlist fork.
 //!
 //! An application broadcast is sent in two ways. [`Node::send_eager`] sends it at once to a few
-//! members. [`Node::gossip`] then repeats it in each round: only its ID to members that support
-//! lazy push, and its content if any receiver of the round does not.
+//! members. [`Node::gossip`] then repeats it in each gossip round. A round sends only the message's
+//! ID to members that support lazy push. It sends the full content if any of its receivers does
+//! not.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -26,8 +27,8 @@ const USER_QUEUE_BYTES_MAX: usize = 8 << 20;
 /// Limit on broadcasts waiting to be sent at once. Those beyond it wait for their gossip round.
 pub(super) const EAGER_MAX: usize = 1024;
 
-/// Below this fraction (1/n) of an interval's byte budget, broadcasts are sent at once to twice as
-/// many members.
+/// Traffic counts as low while less than 1/n of the gossip interval's byte budget is used.
+/// Immediate broadcasts then go to twice as many members.
 const LOW_TRAFFIC_DIVISOR: usize = 64;
 
 /// A broadcast to send before the next gossip round.
@@ -130,16 +131,17 @@ impl Node {
         }
     }
 
-    /// Runs a gossip round: sends successive batches to the same few members. Without a receiver,
-    /// nothing is taken from the queue, so no transmit is wasted. Nothing is sent twice in a round.
-    /// The Go fork does that, so a short queue uses up all its transmits on the same few members,
-    /// and the others may never receive the message.
+    /// Runs a gossip round: sends successive batches of broadcasts to the same few members. If
+    /// there is no receiver, the queue is left alone, so no transmit is wasted.
     ///
-    /// Returns `true` if there was a broadcast and a receiver. A member that joins later is
-    /// announced, which re-arms the timer.
+    /// No broadcast is sent twice in a round. The Go fork allows that, and so can use up all
+    /// transmits of a message on the same few members, while the others never receive it.
+    ///
+    /// Returns `true` if there was a broadcast and a receiver. If a receiver joins later, its
+    /// announcement re-arms the gossip timer.
     pub(super) fn gossip(&mut self, now: Instant) -> bool {
         self.counters.gossip_rounds += 1;
-        // Both budgets are for one interval between rounds.
+        // Reset both byte budgets, which apply per gossip interval.
         self.eager_bytes_spent = 0;
         self.lazy_push.bytes_served = 0;
         if !self.has_broadcasts() {
@@ -189,9 +191,9 @@ impl Node {
         self.eager_urgent = 0;
         while let Some(first) = self.eager.pop_front() {
             let size = self.pack_eager(&first);
-            // If all members relay to three others, one in twenty receives nothing before the next
-            // round. With six it is one in four hundred. At low traffic the additional cost is
-            // small.
+            // If every member relays to three others, one member in twenty receives nothing before
+            // the next round; with six, only one in four hundred. So use the larger fanout while
+            // traffic is low.
             let is_low_traffic = self.eager_bytes_spent < budget / LOW_TRAFFIC_DIVISOR;
             let fanout = self.config.gossip_nodes * if is_low_traffic { 2 } else { 1 };
             let fitting = sample
@@ -281,7 +283,8 @@ impl Node {
         let used = self.packet.bytes() + COMPOUND_BYTES;
         let free = self.packet_budget.saturating_sub(used);
         if self.all_support_lazy_push() {
-            // The rounds advertise the application's broadcasts, and members request them.
+            // Piggyback only membership messages. Gossip rounds advertise the IDs of application
+            // broadcasts, and members request those themselves.
             self.add_protocol_broadcasts(free);
         } else {
             self.add_broadcasts(free);

@@ -1,14 +1,14 @@
-//! Cluster identities, which keep clusters with the same name apart. Go memberlist has none, so one
-//! datagram to a reused address merges two clusters permanently.
+//! Cluster identities: random IDs that keep clusters with the same name apart. Go memberlist has
+//! none, so one datagram to a reused address merges two clusters permanently.
 //!
-//! Each member announces a [`Membership`] in its metadata. A node that starts without a stored
-//! identity learns it from the first table or member that has one. If no member has one, the member
-//! with the lowest name *founds* the cluster, that is, generates the identity, once the cluster is
-//! complete. Until then, groups that join each other merge, so hosts may start in any order.
+//! Each member announces its cluster's identity in its metadata, as a [`Membership`]. A node
+//! without a stored identity adopts the first one that it sees. If no member has one, the member
+//! with the lowest name generates it, once all its seeds have joined or a timeout has passed. Until
+//! then, groups that contact each other merge, so hosts may start in any order.
 //!
-//! Clusters with different identities never merge, because no setting could separate them again.
-//! Individual nodes move between them by following their seeds (`seed_choice`), and `admission`
-//! rejects all other contact.
+//! Clusters with different identities never merge, because no setting could separate them again. A
+//! single node can still move to the cluster of its seeds; see the `seed_choice` module. The
+//! `admission` module rejects all other contact between clusters.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -27,7 +27,8 @@ use crate::wire::message::{Alive, FailureReport, Message, NodeState};
 /// How long no member may join before a cluster identity is generated. Two probe intervals, so that
 /// an existing cluster that still lists this node has time to contact it.
 const CLUSTER_ID_CREATION_DELAY: Duration = Duration::from_secs(2);
-/// Time after the start for which an incomplete cluster waits for its other parts.
+/// How long after startup a node waits for missing seeds before it generates a cluster identity
+/// without them.
 const FORMATION_TIME: Duration = Duration::from_secs(600);
 /// Time for the application to drop the data of the old cluster before this node joins the new one.
 const MOVE_DELAY: Duration = Duration::from_millis(300);

@@ -1,23 +1,24 @@
-//! Lazy push: gossip rounds carry only the four-byte IDs of application messages, and members that
-//! support lazy push request the messages they have not seen. Contents are sent eagerly to a few
-//! members on first receipt, and a member that misses them fetches them once. Go memberlist instead
-//! sends every message to all members repeatedly. Based on "Epidemic Broadcast Trees" (Leitão,
-//! Pereira, Rodrigues 2007), without the trees.
+//! Lazy push: gossip rounds carry only the IDs of application messages, and members request the
+//! messages that they have not seen. Go memberlist instead sends every message in full, repeatedly.
+//! Based on "Epidemic Broadcast Trees" (Leitão, Pereira, Rodrigues 2007), without the trees.
+//!
+//! A message spreads in three steps:
+//!
+//! 1. Each member that first receives it relays it at once to six random members, or to three under
+//!    load. This misses one member in four hundred, or one in twenty under load.
+//! 2. The next twelve gossip rounds advertise its ID (*IHAVE*).
+//! 3. A member that lacks the message requests it (*IWANT*), up to six times. After that it falls
+//!    back to a state exchange.
 //!
 //! | user message | bytes |
 //! | --- | --- |
 //! | *IHAVE* | `d2 48`, then the IDs of available messages |
 //! | *IWANT* | `d2 57`, then the IDs of missing messages |
 //!
-//! The ID of a message is the CRC-32 of its content, little-endian. On a collision one host misses
-//! a message and receives it with its next state exchange.
+//! The ID of a message is the CRC-32 of its content, in four bytes, little-endian. If two IDs
+//! collide, a host misses one message and receives it with its next state exchange.
 //!
 //! Recently seen messages are recognised and not delivered to the application again.
-//!
-//! Contents are sent at once to six random members, or to three under load, and each relays them on
-//! first receipt. This misses one member in four hundred, or one in twenty, so gossip rounds repeat
-//! the IDs for twelve rounds. A missing message is requested up to six times. After that a state
-//! exchange replaces the requests.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::net::SocketAddr;
@@ -40,10 +41,9 @@ const IWANT: u8 = b'W';
 const HEADER_BYTES: usize = 2;
 const MESSAGE_ID_BYTES: usize = size_of::<u32>();
 
-/// Number of rounds in which an ID is sent, to a few members each. The count restarts when a member
-/// requests the message. All members that have a message send its ID: with twelve rounds each
-/// member receives it three dozen times, which is enough for the last of thousands where a third of
-/// all datagrams is lost.
+/// Number of gossip rounds that advertise a message's ID. The count restarts when a member requests
+/// the message. With twelve rounds, each member receives the ID about 36 times. That reaches all of
+/// several thousand members even if a third of all datagrams is lost.
 const ADVERTISE_ROUNDS_MAX: u32 = 12;
 
 /// Limit on message IDs sent in one round.

@@ -148,7 +148,7 @@ impl Node {
         self.announce(&name, Message::Alive(alive), Urgency::NextRound);
         self.emit_joined(&name);
         if first_peer && !self.leaving {
-            // Announce this node again, since its first announcement had no receiver.
+            // Announce this node again, since it had no peer to send its first alive message to.
             self.announce_self(Urgency::Immediate);
         }
     }
@@ -176,7 +176,8 @@ impl Node {
             entry.state_change = now;
         }
         let member = entry.member();
-        // An armed reminder means that this node's own probe of the member failed.
+        // A pending reminder (a repeated suspect message) means that this node's own probe of the
+        // member failed.
         if self.timers.is_armed(&Timer::Reminder(name.clone())) {
             self.udp_paths.record_missed_ping(&name);
         }
@@ -342,7 +343,8 @@ impl Node {
         self.announce(&name, Message::Suspect(suspect), source.into());
         let share = SUSPECT_PROBERS / self.table.len() as f64;
         if source == ReportSource::Peer && self.rng.random_bool(share.min(1.0)) {
-            // Otherwise the local probe order reaches the suspect long after the first accuser's.
+            // Probe the suspect now to confirm the suspicion: the regular probe order would reach
+            // it much later.
             self.probe_soon(now, name);
         }
     }
@@ -409,7 +411,8 @@ impl Node {
         self.counters.deaths_applied += 1;
         self.udp_paths.clear(&dead.node);
         if was_suspect {
-            // Cancel only the suspicion timer: reminders continue after the death.
+            // Cancel only the suspicion timer. Suspect messages are still resent for a while after
+            // the death, so that a member that returns can refute.
             self.timers.cancel(&Timer::Suspicion(dead.node.clone()));
         }
         self.members_version += 1;

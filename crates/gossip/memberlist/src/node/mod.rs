@@ -14,9 +14,9 @@
 //! | --- | --- |
 //! | `table`, `name_index` | member table, probe order, random choice |
 //! | `dedup` | early filter for messages that change nothing |
-//! | `membership` | effect of announcements and accusations on the table |
+//! | `membership` | effect of alive, suspect and dead messages on the member table |
 //! | `conflict` | address conflicts: moved nodes, and two nodes of one name |
-//! | `probe` | failure detection, and answers to the probes of others |
+//! | `probe` | failure detection, and responses to the probes of others |
 //! | `suspicion`, `awareness` | suspicion timeouts and local health |
 //! | `gossip`, `queue` | choice of receivers, and transmit counts of broadcasts |
 //! | `datagram` | sizes, receivers and sending of datagrams |
@@ -27,8 +27,8 @@
 //! | `sync` | state exchanges and their checks |
 //! | `rejoin` | contact with failed members and seeds |
 //! | `identity`, `admission`, `seed_choice` | separation of clusters of equal name |
-//! | `detachment` | a node that others cannot reach |
-//! | `digest` | digest to compare two tables |
+//! | `detachment` | detached mode, for a node that others cannot reach |
+//! | `digest` | digest to compare two member tables |
 
 mod admission;
 mod awareness;
@@ -236,7 +236,8 @@ pub struct Node {
     addr_changed_at: Instant,
     /// Latest time passed to the node.
     clock: Instant,
-    /// Time of a past gossip tick, or of the first one. All others are whole intervals later.
+    /// Time of a past gossip tick, or of the first one. Every later tick is a whole number of
+    /// gossip intervals after it.
     gossip_phase: Instant,
 
     table: MemberTable,
@@ -257,8 +258,8 @@ pub struct Node {
     probe_next: VecDeque<String>,
     neighbours: Neighbours,
     relays: BTreeMap<u32, RelayedPing>,
-    /// Latest round that only a relay has acknowledged: sequence number, target and address. A TCP
-    /// ack may still arrive.
+    /// The latest probe round that was acknowledged only through a relay, as (sequence number,
+    /// target name, address). Kept because a TCP ack may still arrive.
     relay_only_ack: Option<(u32, String, SocketAddr)>,
     /// Address conflicts being examined, by node name.
     address_conflicts: BTreeMap<String, AddressConflict>,
@@ -274,7 +275,7 @@ pub struct Node {
     /// The datagram under construction; empty between calls.
     packet: PacketBuilder,
 
-    /// Multiple of the interval for which the next state exchange was armed.
+    /// Multiple of the push/pull interval with which the next state exchange was scheduled.
     push_pull_scale: u32,
     /// Partner of the last state exchange that this node chose, for lookups by address.
     push_pull_partner: Option<String>,

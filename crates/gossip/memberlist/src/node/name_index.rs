@@ -12,9 +12,8 @@ use hashbrown::HashTable;
 pub(super) struct NameIndex {
     /// Copies of an index share the table until they change.
     places: Arc<HashTable<u32>>,
-    /// Random keys: peers choose the names, and with known keys they could make all of them
-    /// collide. No result depends on the order of the table, so equal inputs still give equal
-    /// outputs.
+    /// Random hasher keys: peers choose the names, and with known keys they could make all of them
+    /// collide. No result depends on the hash table's order, so the node stays deterministic.
     keys: RandomState,
 }
 

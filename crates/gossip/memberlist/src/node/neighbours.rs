@@ -1,10 +1,10 @@
 //! Neighbour monitoring. The live members form a ring ordered by name, and each watches the next
-//! one in addition to its regular probes. So an unresponsive host is first noticed within about one
-//! interval in the worst case, not just on average.
+//! one in addition to its regular probes. So an unresponsive host is noticed within about one probe
+//! interval even in the worst case.
 //!
-//! A ping and its ack in each interval would be half of all idle traffic. So a member sends its
-//! watcher a heartbeat, and is probed only if that is late. A member that sends none is probed in
-//! each interval.
+//! Pinging the neighbour in each interval would make up half of all idle traffic. Instead, each
+//! member sends a heartbeat to its watcher, which probes it only when the heartbeat is late. A
+//! member that sends no heartbeats is probed in each interval.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -26,8 +26,8 @@ pub(super) struct Neighbours {
 }
 
 /// Returns the sequence number of a node's heartbeats. A heartbeat is an unsolicited ack, which
-/// other versions ignore. The number identifies the sender by name, since its address may have a
-/// new owner.
+/// other implementations and older versions ignore. The number is derived from the sender's name,
+/// because its address may have passed to another node.
 pub(super) fn heartbeat_number(name: &str) -> u32 {
     crc32fast::hash(name.as_bytes())
 }

@@ -36,12 +36,12 @@ const DIRECT_PINGS: u32 = 5;
 /// unreachable, the failure is local or widespread. The limit also bounds the datagrams that a
 /// table full of forged members can trigger.
 const REMINDED_SUSPECTS_MAX: usize = 4;
-/// How long reminders continue after a member is declared dead. A member that returns later may not
-/// learn of its death until the next state exchange, as its own pings are acknowledged. An outage
-/// of 8 s ends about 5 s after the death.
+/// How long suspect messages are still resent to a member after it is declared dead. Without them,
+/// a member that comes back may not learn of its death until its next state exchange, because its
+/// own pings are acknowledged as usual. For scale: an 8 s outage ends about 5 s after the death.
 const DEAD_REMINDER_DURATION: Duration = Duration::from_secs(10);
-/// Reminders per probe interval while testing whether a host is unresponsive. Each makes a new
-/// connection attempt, since TCP retransmits a lost SYN only after a second.
+/// Number of TCP pings per probe interval to a suspect whose host seems unresponsive. Each opens a
+/// new connection, since TCP retransmits a lost SYN only after a second.
 const TCP_RETRIES_PER_INTERVAL: u32 = 5;
 
 /// Maximum number of members queued for an extra probe.
@@ -360,11 +360,10 @@ impl Node {
         self.resume_probing(now, probe.is_extra);
     }
 
-    /// Arms the next reminder, a repeated suspect message, for a suspect. Only the suspect can
-    /// refute, and its suspicion may expire before the regular probe order reaches it again. So a
-    /// member that could not reach it repeats the message once per probe interval until the suspect
-    /// is cleared. An outage shorter than the suspicion timeout then causes no false death, and
-    /// after a slightly longer one the member is back at once.
+    /// Schedules the next reminder: a suspect message that is resent to the suspect itself, once
+    /// per probe interval. Only the suspect can refute, and the suspicion may expire before the
+    /// next regular probe reaches it. With reminders, an outage shorter than the suspicion timeout
+    /// causes no false death, and after a slightly longer one the member is back at once.
     fn arm_reminder(&mut self, now: Instant, name: String) {
         let has_room = self.reminded_suspects().count() < REMINDED_SUSPECTS_MAX;
         let entry = self.table.find(&name);
@@ -507,7 +506,7 @@ impl Node {
     }
 
     pub(super) fn handle_ping(&mut self, now: Instant, from: SocketAddr, ping: &Ping<&str>) {
-        // The address may have a new owner, which must not answer for the old one.
+        // Ignore a ping for another name: this node may have taken over that node's address.
         if !ping.node.is_empty() && ping.node != self.config.name {
             self.counters.pings_for_others += 1;
             return;

@@ -2,9 +2,9 @@
 //! are sent first, and an entry is removed once it reaches the transmit limit. A newer entry
 //! replaces an older one with the same key.
 //!
-//! Among entries with equal transmit counts the sources take turns, which Go does not do: the first
-//! entry of every source precedes the second of any. A burst of one host therefore does not delay a
-//! single change of another.
+//! Unlike in Go, entries with equal transmit counts are sent round-robin by source: the first entry
+//! of every source precedes the second entry of any. So a burst from one host does not delay a
+//! single change from another.
 
 use std::borrow::Borrow;
 use std::cmp::Reverse;

@@ -1,16 +1,17 @@
 //! Retries failed members and seeds, so that a cluster heals after a partition of any length. Go
 //! memberlist never contacts a member again once it has reaped it.
 //!
-//! Candidates are all dead members, reaped or not, for [`FAILED_TTL`], and the seeds that are not
-//! live members. In each interval about [`CONTACTS_PER_CANDIDATE`] members contact every candidate,
-//! regardless of the size of the cluster, and no member contacts more than
-//! [`CONTACTS_PER_MEMBER_MAX`]. The interval never grows: a retired seed or a scrapped host must
-//! not delay the others.
+//! The *candidates* for a retry are the seeds that are not live members, and all members that died
+//! within [`FAILED_TTL`], even if reaped. Members that left gracefully are remembered, but not
+//! retried.
 //!
-//! A failed member is pinged first, by TCP and by name, and states are exchanged only after the
-//! ack: its address may belong to another host by now. The exchange itself compares names and
-//! identities of the clusters.
-//! A member that left is remembered, too, but is no candidate.
+//! In each interval, about [`CONTACTS_PER_CANDIDATE`] members contact each candidate, whatever the
+//! cluster size. No member contacts more than [`CONTACTS_PER_MEMBER_MAX`] candidates. The interval
+//! has no backoff, because a host that is gone for good must not delay the retries of the others.
+//!
+//! A failed member's address may belong to another host by now. So the member is first pinged by
+//! name over TCP, and states are exchanged only after its ack. That exchange also checks the
+//! cluster's name and identity.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -38,8 +39,8 @@ const SEEDS_MAX: usize = 256;
 /// Maximum number of reaped members remembered, each for `FAILED_TTL` after its death.
 const FAILED_MAX: usize = 256;
 const FAILED_TTL: Duration = Duration::from_secs(3 * 24 * 60 * 60);
-/// How long a member that was alive at the end of an earlier run is remembered once another member
-/// is known. Short, because it may have left since.
+/// How long a member restored from the previous run, in which it was alive, is retried after this
+/// node has found another member. Short, because it may have left in the meantime.
 const LIVE_TTL: Duration = Duration::from_secs(600);
 
 /// A lost member that may be found again.

@@ -1,15 +1,16 @@
 //! Chooses a cluster when a seed belongs to a different cluster than this node.
 //!
-//! A node follows its seeds. If they disagree, these rules apply in order:
+//! A node moves to the cluster of its seeds. If the seeds are in different clusters, these rules
+//! apply in order:
 //!
-//! 1. Seeds that have the same list of seeds as this node precede others, whose address may have
-//!    been reused.
-//! 2. Among their clusters, one without other seeds wins, then the lowest identity. All these nodes
-//!    choose alike.
-//! 3. The cluster with most seeds wins, then the present one.
+//! 1. Prefer clusters with a *matching* seed: one that has the same seed list as this node. The
+//!    address of any other seed may have been reused by an unrelated host.
+//! 2. Among those, prefer a cluster in which all seeds match, then the lowest cluster ID. So all
+//!    nodes with this seed list make the same choice.
+//! 3. Otherwise prefer the cluster with the most seeds, then the current cluster.
 //!
-//! A running node does not follow a seed that has left its cluster with changed settings: a mistake
-//! on one host moves only that host.
+//! A running node does not follow a seed that moved away because its own seed list was changed. So
+//! a configuration error on one host moves only that host.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -123,7 +124,8 @@ impl Node {
         }
     }
 
-    /// Moves to the cluster that the seeds elect.
+    /// Moves this node to the cluster that its seeds belong to. If they disagree, the rules in the
+    /// module documentation decide.
     pub(super) fn choose_cluster(&mut self, now: Instant) {
         let (Some(own), Some(present)) = (self.identity.own, self.cluster()) else {
             return;

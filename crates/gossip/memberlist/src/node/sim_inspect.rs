@@ -86,8 +86,8 @@ impl Node {
     /// Returns a timer that is armed but should not be, or should be armed but is not.
     pub(crate) fn inconsistent_timer(&self) -> Option<impl std::fmt::Debug> {
         let probing = self.probe.is_some();
-        // No ping follows the last one of a round, and the arrival of requested messages cancels no
-        // timer.
+        // Two timers are checked in one direction only. `PingRetry` is not armed after a round's
+        // last ping, and `RetryRequests` stays armed after the requested messages arrive.
         let timers = [
             (
                 Timer::PingRetry,

@@ -11,9 +11,9 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-/// Minimum suspicion timeout for an unresponsive host, in probe intervals. Longer than the probe
-/// round in which other members confirm the suspicion. The next probe begins within one interval
-/// and takes another, so all members know of the death within four.
+/// Minimum suspicion timeout for an unresponsive host, in probe intervals. It is longer than the
+/// probe round in which other members confirm the suspicion. Before it, a probe takes up to one
+/// interval to start and one to fail, so all members know of the death within four intervals.
 const UNRESPONSIVE_TIMEOUT_INTERVALS: f64 = 1.9;
 
 /// Shortest and longest timeout, and the number of confirmations between them.

@@ -1,5 +1,5 @@
-//! Member table: entries by name, their probe order, and random selection. The rules for changes of
-//! an entry are in `membership`.
+//! Member table: entries by name, their probe order, and random selection. The `membership` module
+//! has the rules for changing an entry.
 
 use std::net::SocketAddr;
 use std::ops::Deref;
@@ -37,8 +37,8 @@ pub struct Member {
     pub silent_since: Option<Instant>,
 }
 
-/// Latest accepted announcement of a node, without its incarnation. Go compares bytes, so they are
-/// forwarded exactly as received.
+/// The latest accepted alive message of a node, without its incarnation. Go compares these fields
+/// as bytes, so they are forwarded exactly as received.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Announcement {
     pub(super) name: String,
@@ -66,8 +66,9 @@ pub(super) struct MemberEntry {
 /// Timestamps that rate-limit repeated messages about one node. Few nodes have any.
 #[derive(Debug, Default)]
 pub(super) struct RateLimits {
-    /// When this node last replied to a stale alive message with a suspect message or, in the local
-    /// node's entry, to a stale suspect or dead message with an alive message.
+    /// When this node last replied to a stale message about that node. A stale alive message gets a
+    /// suspect message in reply. For the local node, a stale suspect or dead message gets an alive
+    /// message.
     pub(super) last_reply: Option<Instant>,
     /// Time of the last report of an address conflict.
     pub(super) last_conflict_event: Option<Instant>,

@@ -17,7 +17,7 @@ pub struct Catalogue {
 }
 
 impl Catalogue {
-    /// One record as bytes. `padding` makes it longer.
+    /// Encodes one record, with `padding` extra bytes.
     pub fn record(key: &str, stamp: u64, padding: usize) -> Bytes {
         let mut record = format!("{key} {stamp} {}", "x".repeat(padding));
         let sum = crc32fast::hash(record.as_bytes());

@@ -37,7 +37,7 @@ const PARTS_MAX: usize = 127;
 const REPLIES_MAX: u64 = 4;
 /// Limit on timers that do not belong to a suspect or a relay.
 const TIMERS_OWN_MAX: usize = 10;
-/// Limit on reminders, which outlast a suspicion.
+/// Limit on reminder timers, which resend a suspect message and may outlast the suspicion.
 const REMINDERS_MAX: usize = 4;
 
 /// Shortest suspicion of a silent host, in probe intervals.
@@ -373,15 +373,15 @@ impl Checker {
             node.counters().old_accusations_answered - view.counters.old_accusations_answered;
         let reminded = node.counters().suspects_reminded - view.counters.suspects_reminded;
         let checks = node.counters().accused_asked - view.counters.accused_asked;
-        // A move is sent to every member.
+        // A node's address change is sent to every member.
         let moves = (node.counters().moves - view.counters.moves) * rows as u64;
-        // A probe round that starts or becomes indirect, answers to requesters, and pings to
-        // disputed addresses.
+        // Datagrams allowed for probing: a direct ping, indirect ping requests, responses for
+        // relayed pings, and pings to addresses with a name conflict.
         let probing = 1 + (config.indirect_checks + view.relays + view.conflicts) as u64;
         let (name, most) = match step {
             Step::Datagram { .. } => (
                 "P15 amplification",
-                // Plus a waiting probe round, and one for a new suspect.
+                // The extra 2 allow a ping for a queued probe round and one for a new suspect.
                 REPLIES_MAX + ended + repeated + checks + answered + moves + 2,
             ),
             Step::Timeout => {
@@ -502,8 +502,8 @@ impl Checker {
             !is_live(seen.state) && local.saturating_duration_since(seen.since) > keep
         };
         let silent_deaths = node.counters().silent_deaths > view.counters.silent_deaths;
-        // The end of a conflict check applies the death that a peer has declared, after the peer's
-        // suspicion.
+        // A timeout may also apply a death that a peer declared and this node only verified. The
+        // peer ran that suspicion, so it is not this node's own verdict.
         let reported = |counters: &Counters| counters.deaths_applied - counters.deaths_declared;
         let is_own_verdict =
             step == Step::Timeout && reported(node.counters()) == reported(&view.counters);
@@ -516,7 +516,8 @@ impl Checker {
             let before = old
                 .remove(row.name)
                 .filter(|seen| row.state_change == seen.since || !overdue(seen));
-            // After a freeze several changes may have the same time.
+            // Compare the state as well as the time: after a host was frozen, several state changes
+            // may share a timestamp.
             let began = before
                 .as_ref()
                 .filter(|seen| (seen.state, seen.since) == (row.state, row.state_change));

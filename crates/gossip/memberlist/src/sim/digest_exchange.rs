@@ -1,12 +1,12 @@
-//! State exchanges without tables, for hosts with an application that does not support them itself.
-//! The digest of the table precedes the application's state, as in a real application.
+//! State exchanges that omit the member tables, for simulated applications that do not implement
+//! this themselves. As in a real application, the member table's digest precedes the state.
 
 use bytes::Bytes;
 
 /// First byte of this format. No application state begins with it.
 const MAGIC: u8 = 0xb1;
 
-/// Comparison of the two tables.
+/// What a message says about the sender's member table, in place of the table itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TableComparison {
     /// Digest of the sender's table.

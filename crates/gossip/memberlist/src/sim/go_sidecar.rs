@@ -1,12 +1,20 @@
-//! Strict reader that represents the oldest Go peers: input that such a peer would misread, crash
-//! on, or store as a false table entry is an error here. The simulator, the fuzz targets and the
-//! conformance tests pass the output of this crate through it.
+//! A strict decoder that models the oldest Go peers. It rejects any input that such a peer would
+//! misread, crash on, or store as a wrong member. The simulator, the fuzz targets and the
+//! conformance tests check this crate's output with it.
 //!
-//! The rules: no empty part, checksum or compression; at most 127 parts, because the fork computes
-//! the size of the length table in eight bits; six version bytes; sorted keys and strings of the
-//! old msgpack; no label; no node alive at incarnation 0; no accusation that its node could not
-//! refute. The checks are written from the wire format alone and share no code with `wire`, which
-//! is far more tolerant.
+//! Its rules:
+//!
+//! - compound parts, checksummed messages and compressed messages are not empty;
+//! - a compound has at most 127 parts, because the fork computes the size of the length table in
+//!   eight bits;
+//! - the protocol versions are exactly six bytes;
+//! - map keys are sorted, and strings use the old msgpack format;
+//! - there is no label;
+//! - no node is alive at incarnation 0;
+//! - every suspect or dead message can be refuted by the accused node.
+//!
+//! The checks are written from the wire format alone. They share no code with the `wire` module,
+//! which is far more tolerant.
 
 use Kind::{Address, Bool, Bytes, Name, Number, Text, Versions};
 

@@ -19,7 +19,8 @@ pub(super) const HANDLED_BEFORE_TIMERS: usize = 64;
 pub(super) enum ExchangeData {
     /// The encoded stream: complete, truncated or empty.
     Encoded(Bytes),
-    /// In measuring mode: the unencoded table rows, and the application's state.
+    /// The unencoded member table rows and the application's state. Used to skip the codec when
+    /// measuring large clusters.
     Rows(Vec<SharedRow>, Bytes),
 }
 
@@ -81,9 +82,9 @@ pub struct Traffic {
     pub datagram_bytes: u64,
     /// Number of opened connections.
     pub streams: u64,
-    /// Bytes sent on connections that either side opened, including 40 of IP and TCP headers per
-    /// 1,448 bytes and, for both sides together, 240 for opening and closing a connection. State
-    /// exchanges count uncompressed.
+    /// Bytes sent on connections, whichever side opened them. Includes 40 bytes of IP and TCP
+    /// headers per 1,448 bytes of payload, and 240 bytes per connection (both sides together) for
+    /// opening and closing it. State exchanges are counted uncompressed.
     pub stream_bytes: u64,
 }
 

@@ -67,9 +67,9 @@ tally! {
         astray,
         /// State exchanges completed.
         exchanges,
-        /// State exchange messages sent without a table.
+        /// State exchange messages sent without a member table.
         brief_sides,
-        /// State exchanges started because the tables differed.
+        /// Full state exchanges started because the digests of two member tables differed.
         tables_exchanged,
         /// Connections refused, broken or delayed at random.
         streams_harmed,
@@ -98,7 +98,7 @@ tally! {
         leaves,
         /// Records written by the application.
         writes,
-        /// Datagrams with as many parts as the fork can read.
+        /// Compound datagrams with the maximum number of parts that Go Sidecar can read.
         fullest_compounds,
         /// Gossip datagrams sent to members considered suspect.
         gossip_to_suspects,
@@ -136,7 +136,7 @@ tally! {
         refutations,
         /// Suspect messages resent to a restarted member.
         accusations_repeated,
-        /// Members contacted directly because a table listed them as dead.
+        /// Members contacted directly because a peer's member table listed them as dead.
         accused_asked,
         /// Directly contacted members that refuted the report in time.
         accused_answered,

@@ -170,7 +170,8 @@ impl<A: Application> Network<A> {
         Some(host.encode_table(table, opened))
     }
 
-    /// Returns the state that a host sends without its table, or `None` if the table must be sent.
+    /// Returns the application state that a host sends without its member table, or `None` if the
+    /// table must be sent.
     fn state_without_table(&mut self, id: HostId, role: ExchangeRole<'_>) -> Option<Bytes> {
         let host = &mut self.hosts[id];
         let now = host.clock.at(self.now);
@@ -370,7 +371,7 @@ impl<A: Application> Host<A> {
         ExchangeData::Encoded(bytes.into())
     }
 
-    /// Returns the application's state for an exchange with tables.
+    /// Returns the application's state for an exchange that includes the member tables.
     fn full_state(&self, now: Instant, role: ExchangeRole<'_>, join: bool) -> Bytes {
         match (&self.application, role) {
             (None, _) => self.state.clone(),
@@ -407,7 +408,8 @@ impl DecodedExchange {
         }
     }
 
-    /// Removes the comparison of the tables from the application's state, and returns it.
+    /// Strips the member table digest or comparison result from the front of the application's
+    /// state, and returns it.
     fn take_table_comparison(&mut self) -> Option<TableComparison> {
         let (Self::Message(PushPull {
             user_state: state, ..

@@ -5,8 +5,9 @@
 //! stream    [ f4 length label ] 0a length  version nonce ciphertext tag
 //! ```
 //!
-//! Only the dialling side writes the label of a stream; both sides authenticate it. The version is
-//! not authenticated: changed from 1 to 0, it cuts the end off a message that ends like padding.
+//! Only the dialling side writes a stream's label, but both sides include it in the authenticated
+//! data. The version byte is not authenticated: if an attacker changes it from 1 to 0 (padded), a
+//! message whose end looks like padding is truncated.
 //!
 //! This module does not interpret the content and draws no random numbers: the caller passes
 //! nonces. Both layers follow `security.go`, `label.go` and `net.go` of HashiCorp's memberlist.
@@ -235,9 +236,9 @@ impl Envelope {
         Ok(open(sealed, keyring, &self.stream_aad(length))?)
     }
 
-    /// Returns the length of the envelope at the start of a stream, after the label, or `None` when
-    /// the stream starts with an acceptable plaintext message. Needs [`STREAM_HEADER_BYTES`] only
-    /// when the first byte is that of an envelope.
+    /// Returns the length of the encrypted envelope that starts a stream, after the label. Returns
+    /// `None` if the stream starts with an acceptable plaintext message instead. For plaintext, one
+    /// byte of `head` is enough; an envelope needs [`STREAM_HEADER_BYTES`].
     pub(super) fn sealed_bytes(&self, head: &[u8]) -> Result<Option<SealedHead>, WireError> {
         match (head, &self.keyring) {
             ([type_id::ENCRYPT, ..], None) => Err(EncryptionProblem::NotConfigured.into()),

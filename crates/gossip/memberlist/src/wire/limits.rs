@@ -14,8 +14,8 @@ pub const MESSAGES_PER_PACKET_MAX: usize = 255;
 /// Maximum nesting depth of containers (compound, compress) around a message.
 pub const CONTAINER_DEPTH_MAX: usize = 3;
 
-/// Maximum number of messages and errors of one datagram. Beyond [`MESSAGES_PER_PACKET_MAX`], one
-/// error reports the excess, and each compound that is open then may prove to be truncated.
+/// Maximum number of messages plus errors decoded from one datagram: [`MESSAGES_PER_PACKET_MAX`],
+/// one error that reports the excess, and one truncation error per enclosing compound.
 pub const RESULTS_PER_PACKET_MAX: usize = MESSAGES_PER_PACKET_MAX + 1 + CONTAINER_DEPTH_MAX;
 
 /// Maximum number of parts written into one compound. The format has room for 255, but the fork and

@@ -208,8 +208,9 @@ enum Unit {
     Pairs,
 }
 
-/// Returns the width of the size that follows `marker`, the size that the marker itself implies,
-/// and the unit of their sum. The type byte of an extension counts as part of its body.
+/// Returns how the size of a msgpack value is encoded: the width of the size field after `marker`,
+/// the size contained in the marker itself, and the unit of their sum. The type byte of an
+/// extension counts as part of its body.
 fn layout(marker: u8) -> Result<(usize, u8, Unit), MsgpackProblem> {
     use Marker::*;
     Ok(match Marker::from_u8(marker) {

@@ -155,8 +155,8 @@ impl Streams {
         protection: StreamEncryption,
         is_fetch: bool,
     ) -> Result<(), StreamError> {
-        // A detached node still responds to joins, because its table leads the joining node to the
-        // cluster.
+        // A detached node still responds to joins, because the joining node can find the cluster
+        // through its member table.
         let needs_member =
             !remote.join && !self.delegate.responds_when_detached(&remote.user_state);
         if needs_member && self.core.call(|core, _| core.node.is_detached()).await? {
@@ -179,11 +179,12 @@ impl Streams {
             }
         };
         let join = remote.join;
-        // Encode the reply before merging the request: a restarted peer must receive its records as
-        // stored here.
+        // Encode the reply before merging the request: a restarted peer must see what this node had
+        // stored about it before the restart.
         let exchange = Exchange {
             join,
-            // A complete member table is never empty: it contains its owner.
+            // An empty member table means that the peer omitted it, since a real one lists at least
+            // its sender.
             may_be_brief: !join && remote.nodes.is_empty(),
             is_fetch,
             role: ExchangeRole::Responder {

@@ -1,7 +1,8 @@
-//! Accepts incoming connections, with limits in total and per address. Connections over a limit are
-//! closed before anything is read. On a shared port, TLS connections are handed to the application
-//! without counting against these limits. The application's other connections are handed over too,
-//! but do count.
+//! Accepts incoming connections, and limits their number in total and per address. Connections over
+//! a limit are closed before anything is read.
+//!
+//! If the application shares the port, it is handed two kinds of connections: TLS connections,
+//! which do not count against the limits, and [`AppConnection`]s, which do.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};

@@ -150,14 +150,15 @@ impl Streams {
         let copy = move |core: &mut CoreTask, now| {
             core.node.admit_reply(now, to, &remote)?;
             let digest = core.node.copy_table(now, remote.nodes);
-            // The application needs the members before their state.
+            // Deliver the membership events first: the application must know the members before it
+            // gets their state.
             core.deliver_events();
             Ok::<_, StreamError>(digest)
         };
         Ok((state, Some(self.core.call(copy).await??)))
     }
 
-    /// Sends a state without a table, and returns the reply.
+    /// Sends application state without a member table, and returns the reply.
     async fn request(
         &self,
         mut stream: TcpStream,

@@ -1,6 +1,6 @@
-//! Reader for the one message of a connection. Decompressing and decrypting take much time and
-//! memory: they run on few threads, away from those that answer pings, and only after the memory is
-//! reserved. The format is defined in `wire`.
+//! Reads the single message of a connection. Decompression and decryption are expensive, so they
+//! run on a few blocking threads, where they cannot delay ping responses, and only after their
+//! memory is reserved. The `wire` module defines the format.
 
 use std::sync::Arc;
 
@@ -18,8 +18,8 @@ use crate::wire::{
 
 /// Maximum number of messages decoded concurrently.
 const CONCURRENT_DECODES_MAX: usize = 2;
-/// Maximum inflation ratio: a code of twelve bits stands for fewer than 4096 bytes, and a shorter
-/// code for fewer still.
+/// Maximum LZW decompression ratio. A 12-bit code expands to fewer than 4096 bytes, and shorter
+/// codes to fewer still.
 const INFLATION_MAX: usize = 4096 * 8 / 12 + 1;
 /// Messages up to this size are decoded immediately on the current thread; most pings are that
 /// short.
