@@ -1,9 +1,10 @@
 //! Readiness gate: delays routing until a started agent has a complete view.
 //!
-//! Before the join an agent knows its own host only, and before the first checks not even that.
-//! Routes of such a view would send clients to too few instances, or report that a service does not
-//! exist. So routing begins when the view is complete, or when the missing parts have timed out.
-//! The data plane keeps the routes of an earlier agent until then.
+//! Before it joins the cluster, an agent knows only its own instances, and before the first health
+//! checks it does not know their status. Routes built from such a view would send clients to too
+//! few instances, or report that a service does not exist. So routing begins only when the view is
+//! complete, or when the missing parts have timed out. Until then, the proxy keeps the routes of
+//! the previous agent.
 //!
 //! Peers that have just started themselves have no complete view either. A restarted agent
 //! therefore waits until it holds records from before the restart, or until the other agents have
@@ -37,13 +38,14 @@ const EXCHANGE_TIME: Duration = Duration::from_millis(300);
 pub(crate) const JOIN: &str = "join";
 /// Readiness condition that is pending while other agents may be restarting together with this one.
 pub(crate) const PEERS: &str = "restarting peers";
-/// Readiness condition that is pending until the members were asked for newer data homes.
+/// Readiness condition that is pending until the members were asked for a newer homes table (which
+/// host holds each service's data).
 const HOMES: &str = "homes of data";
 /// Readiness condition that is pending until the ports that stopped containers publish are known.
 pub(crate) const PUBLISHED: &str = "published ports";
 
-/// Returns the pending condition if this host has not synced homes with the members yet, and so
-/// could route callers to outdated data.
+/// Returns the pending condition if this host has not yet synced the homes table (which host holds
+/// each service's data) with the members. Until then it could route callers to outdated data.
 pub(crate) fn pending_homes(host: &LocalHost, catalog: &Snapshot) -> Option<&'static str> {
     let has_data = || catalog.services().any(|record| record.traits.needs_home());
     (host.awaits_homes && (!host.homes.is_empty() || has_data())).then_some(HOMES)
@@ -90,7 +92,8 @@ impl ReturningPeers {
         now: Instant,
     ) -> bool {
         if has_old_records {
-            // The join waits for all records of its exchange.
+            // If the records arrived as part of the join, it has already waited for all of them.
+            // Otherwise allow time for the rest of the exchange.
             let rest = if self.was_joined {
                 EXCHANGE_TIME
             } else {

@@ -1,6 +1,7 @@
 //! Status of this host in its cluster: seeds, reachability and closed paths.
 //!
-//! `join`, `detached` and `reachability` write it; the API reads it. Only readiness depends on it.
+//! The modules `join`, `detached` and `reachability` write the status, and the API reads it. Within
+//! the agent, only readiness depends on it.
 
 use std::net::SocketAddr;
 
@@ -20,11 +21,11 @@ pub struct ClusterStatus {
     pub identity: Option<String>,
     /// The configured seeds.
     pub seeds: Vec<SeedStatus>,
-    /// The connect-back test of the gossip address by peers.
+    /// Result of the test in which peers connect back to this host's gossip address.
     pub reachability: Reachability,
     /// Instances of this host that pass its own check but refuse connections from other hosts.
     pub unreachable_instances: Vec<UnreachableInstance>,
-    /// Peers that answer by TCP and not by UDP.
+    /// Peers that respond over TCP but not over UDP.
     pub udp_closed: Vec<ClosedPath>,
     /// Members that other hosts reach and this one does not.
     pub unreachable_peers: Vec<UnreachablePeer>,
@@ -35,7 +36,7 @@ pub struct ClusterStatus {
 pub struct UnreachablePeer {
     /// Name of the member.
     pub peer: String,
-    /// Its gossip address.
+    /// The member's gossip address.
     pub address: SocketAddr,
     /// Error of the connection.
     pub reason: String,
@@ -46,10 +47,11 @@ pub struct UnreachablePeer {
 pub struct ClosedPath {
     /// Name of the peer.
     pub peer: String,
-    /// Its gossip address.
+    /// The peer's gossip address.
     pub address: SocketAddr,
-    /// Direction in which datagrams are lost, as far as this host can determine: `from_peer` if none arrives here,
-    /// `to_peer` if the peer's arrive and it does not answer this host's.
+    /// Direction in which datagrams are lost, as far as this host can determine: `from_peer` if
+    /// none arrives from the peer, `to_peer` if the peer's datagrams arrive but it does not respond
+    /// to this host's.
     pub direction: String,
 }
 
@@ -60,7 +62,7 @@ pub struct SeedStatus {
     pub seed: String,
     /// Whether the seed has been a member, or is this host.
     pub joined: bool,
-    /// Whether it has answered the latest attempt, and did not let this host in.
+    /// Whether the seed responded to the latest join attempt and rejected this host.
     #[serde(default)]
     pub refuses: bool,
     /// The reason of the latest failure; `None` when the latest attempt succeeded.
@@ -69,33 +71,34 @@ pub struct SeedStatus {
     pub remedy: Option<String>,
 }
 
-/// The result of the connect-back test.
+/// Result of the test in which peers connect back to this host's gossip address.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Reachability {
-    /// `unknown` (no peer has answered), `reachable` or `unreachable` (no peer could connect).
+    /// `unknown` (no peer has responded), `reachable` or `unreachable` (no peer could connect).
     pub state: ReachabilityState,
-    /// Peers that answered.
+    /// Peers that responded to the test request.
     pub peers: Vec<String>,
-    /// The error of a peer; `None` unless unreachable.
+    /// The connection error that a peer reported; `None` unless this host is unreachable.
     pub reason: Option<String>,
     /// The remedy; `None` unless unreachable.
     pub remedy: Option<String>,
-    /// Both as a problem, or the paths of the peers that cannot connect to a reachable host.
+    /// The reason and remedy as a problem. For a reachable host, the problem names the peers that
+    /// cannot connect to it.
     #[serde(skip)]
     pub problem: Option<problem::Problem>,
 }
 
-/// See [`Reachability::state`].
+/// Whether peers can connect to this host's gossip address.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ReachabilityState {
-    /// No peer has answered.
+    /// No peer has responded.
     #[default]
     Unknown,
     /// At least one peer can connect.
     Reachable,
-    /// Peers have answered, and none can connect.
+    /// Peers have responded, and none can connect.
     Unreachable,
 }
 
@@ -104,11 +107,11 @@ pub enum ReachabilityState {
 pub struct UnreachableInstance {
     /// ID of the instance.
     pub id: String,
-    /// Its service.
+    /// Name of the instance's service.
     pub service: String,
     /// The announced endpoint.
     pub endpoint: SocketAddr,
-    /// The peer that tried.
+    /// The peer that tried to connect.
     pub peer: String,
     /// The peer's error.
     pub reason: String,

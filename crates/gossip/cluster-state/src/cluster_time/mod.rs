@@ -1,27 +1,30 @@
 //! The cluster's time. Pure: readings of this host's clocks and samples of peers' clocks go in, the
 //! time used to timestamp and validate records comes out.
 //!
-//! Records are ordered by their origins' timestamps, so a host with a wrong wall clock would be
-//! ignored, or would reject all others. Exchanges carry the wall clocks of both sides. The
-//! *cluster's time* is the lower median of all known clocks, this host's included: of two hosts the
-//! one that is ahead yields, of more the majority wins, and hosts that know the same clocks derive
-//! the same time. While this host's clock is near that time, it timestamps its own records
-//! uncorrected; otherwise it is corrected. Peers' timestamps are validated against the cluster's
-//! time to the second, so that all hosts accept the same records. The system clock itself is never
-//! changed.
+//! Each record is ordered by the timestamp that its own host gave it. A host with a wrong wall
+//! clock would be ignored, or would reject all other hosts' records. To prevent that, every state
+//! exchange carries the wall clocks of both sides.
+//!
+//! The *cluster's time* is the lower median of all known clocks, including this host's. With two
+//! hosts, the earlier clock wins; with more, the majority wins. Hosts that know the same clocks
+//! derive the same time.
+//!
+//! While this host's clock is near the cluster's time, the host timestamps its records with its own
+//! clock. Otherwise it adds a correction; the system clock itself is never changed. Peers'
+//! timestamps are validated against the cluster's time to the second, so that all hosts accept the
+//! same records.
 //!
 //! Samples are kept relative to the monotonic clock of this host, so that it detects a step of its
 //! own wall clock at once, without a peer.
 //!
-//! Among these agents alone, timestamps that only grow at their origin (a hybrid logical clock)
-//! would be enough: all services stay visible, whichever time the clocks show. But Go Sidecar drops
-//! records with timestamps older than 80 s by its own clock, and would not see the services of a
-//! host with a clock that is behind. The common time keeps them visible there, and shows the
-//! operator which host's clock is wrong.
+//! Without Go Sidecars in the cluster, a hybrid logical clock would be enough. But Go Sidecar drops
+//! records that are more than 80 s old by its own clock, so it would not see the services of a host
+//! whose clock is behind. The cluster's time keeps those services visible, and shows the operator
+//! which host's clock is wrong.
 //!
-//! The latest 64 clocks count. No correction is based on a single clock while others can be
-//! requested: the host waits up to 10 s for five clocks, or for those of all agents. The clocks of
-//! Go Sidecars are not known.
+//! The 64 most recently sampled clocks count. Before it corrects its time, a host waits up to 10 s
+//! for five clocks, or for those of all agents if there are fewer. Go Sidecars do not send their
+//! clocks.
 
 use std::{
     collections::BTreeMap,
@@ -31,8 +34,9 @@ use std::{
 use catalog::{Now, Timestamp};
 use sys::text::pluralize;
 
-/// Clocks with a smaller offset are not corrected. This is half of how far a timestamp may lie in
-/// the future, so that two hosts with opposite offsets still accept each other's records.
+/// This host's clock is not corrected while it is within this offset of the cluster's time. The
+/// value is half of how far a timestamp may lie in the future, so that two hosts with opposite
+/// offsets still accept each other's records.
 pub const TOLERANCE: Duration = Duration::from_secs(5 * 60);
 /// Maximum number of peer clocks kept; the oldest sample is evicted first.
 pub const CLOCKS_MAX: usize = 64;
@@ -45,8 +49,8 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 const READ_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// Two readings that are further apart indicate a pause of this process or its machine.
 const PAUSE_MIN: Duration = Duration::from_secs(120);
-/// Messages may have been queued during a pause, with outdated clocks. Samples are ignored for this
-/// time after it.
+/// How long to ignore peers' clock samples after this process was paused. Messages may have been
+/// queued during the pause, so their clocks are outdated.
 const SAMPLES_IGNORED_AFTER_PAUSE: Duration = Duration::from_secs(30);
 
 /// A difference of clocks, in nanoseconds.
@@ -177,7 +181,8 @@ impl ClusterClock {
             .is_some_and(|since| self.steady.last < since + QUORUM_TIMEOUT)
     }
 
-    /// Whether the known clocks differ so much that each single one may be decisive.
+    /// Whether the known clocks disagree so much that one more clock could change the cluster's
+    /// time.
     pub fn is_disputed(&self) -> bool {
         let clocks = || self.peers.values().map(|sample| sample.zero);
         let spread = clocks().max().zip(clocks().min());
@@ -224,7 +229,8 @@ impl ClusterClock {
         let judged = self.last_exact.unwrap_or(exact);
         // Records loaded before the first reading have not been validated yet.
         let back = self.last_exact.is_none() || exact.saturating_add(JITTER) < judged;
-        // Jitter neither invalidates an accepted record nor accumulates.
+        // Ignore small backward steps: they must not invalidate an accepted record, nor add up over
+        // time.
         self.last_exact = Some(if back { exact } else { exact.max(judged) });
         let wall = Timestamp::from_unix_nanos(cluster.saturating_add(nanos(at)));
         let monotonic = own.monotonic;

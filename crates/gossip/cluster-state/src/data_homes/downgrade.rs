@@ -1,9 +1,9 @@
 //! Detects data moves made by an agent that does not support homes, as during a downgrade to 0.4.0.
 //! Pure.
 //!
-//! Such an agent records no decision, so the stored home would route callers back to the old data.
-//! The records reveal the move: the home stopped the service, and exactly one other host created it
-//! afterwards.
+//! Such an agent does not update the homes table (which host holds each service's data), so callers
+//! would be routed back to the old data. The service records reveal the move: the recorded home
+//! stopped the service, and exactly one other host created it afterwards.
 
 use std::time::Duration;
 

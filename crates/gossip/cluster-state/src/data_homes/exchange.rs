@@ -20,15 +20,15 @@ use super::{
     table::{HomeDecision, HomesQuery, HomesResponse, HomesTable},
 };
 
-/// The I/O that an [`TableExchange`] needs its driver to perform next.
+/// The I/O that a [`TableExchange`] needs its driver to perform next.
 #[derive(Debug)]
 pub enum Action {
     /// Query these members, and pass all results to [`TableExchange::handle_responses`].
     Ask(Vec<Member>, HomesQuery),
     /// Write the table to the disk, and call [`TableExchange::handle_stored`].
     Store,
-    /// The exchange is over. Lists the agents that may lack part of the table; this agent comes
-    /// first if it failed to store the table.
+    /// The exchange is over. Lists the agents that may lack part of the homes table; this agent
+    /// comes first if it failed to store the table.
     Finish(Result<Vec<String>, HomeError>),
 }
 

@@ -1,9 +1,9 @@
-//! State machine for the rounds that keep this host's homes table in sync with those of the
-//! members. Pure.
+//! State machine for the rounds that keep this host's homes table (which host holds each service's
+//! data) in sync with those of the members. Pure.
 //!
 //! | from | event | to |
 //! |---|---|---|
-//! | waiting | the backoff ends | comparing, in an [`TableExchange`] with a few members |
+//! | waiting | the backoff ends | comparing, in a [`TableExchange`] with a few members |
 //! | waiting, idle | the table changes, or a member, a service without a home or an unrecorded move appears | comparing |
 //! | comparing | the exchange ends, and the table has changed | comparing |
 //! | comparing | it ends, the host is informed, and there is no home | idle |
@@ -99,7 +99,8 @@ impl HomeSync {
         if *table.homes() != self.compared {
             self.rounds.schedule_now(seen.now.monotonic);
         } else if table.homes().is_empty() && is_informed {
-            // No further round is needed: a member that knows a home will contact this host.
+            // No further round is needed: a member that has entries in its homes table will contact
+            // this host.
             self.rounds.due = None;
         } else {
             self.rounds.back_off(seen.is_detached, seen.now.monotonic);
@@ -107,7 +108,8 @@ impl HomeSync {
         self.compared = table.homes().clone();
     }
 
-    /// Handles a change to the table, the members or the view, starting a round early if needed.
+    /// Handles a change to the homes table, the member list or the catalog, starting a round early
+    /// if needed.
     pub fn handle_change(&mut self, table: &HomesTable, seen: &HomesContext) {
         if self.comparing_with.is_some() {
             return;
@@ -127,8 +129,8 @@ impl HomeSync {
         self.moves = moves;
     }
 
-    /// Returns the current problems with homes. `lost` is used only if this host knows homes and
-    /// has no peers to sync with.
+    /// Returns the current problems with data homes. `lost` (the members that died or left) is used
+    /// only if the homes table has entries and there are no peers to sync with.
     pub(super) fn problems(
         &self,
         homes: &Homes,

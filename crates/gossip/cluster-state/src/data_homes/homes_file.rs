@@ -1,4 +1,5 @@
-//! Persists the homes table, so that it survives a restart of all agents and the loss of a home.
+//! Persists the homes table (which host holds each service's data), so that it survives a restart
+//! of all agents and the loss of such a host.
 
 use std::{net::IpAddr, ops::Range};
 
@@ -36,8 +37,9 @@ pub struct TableOwner {
     /// Whether this machine is a [copy](super::machine_copy) of that host.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_copy: bool,
-    /// If this host is a home and has started at a new address: its stored address. Kept until the
-    /// host has checked whether it is a machine copy.
+    /// The previous address of this host, if it holds service data and has started at a new
+    /// address. Kept until the host has checked whether it is a clone of the machine at that
+    /// address.
     #[serde(skip)]
     pub former_address: Option<IpAddr>,
     /// When the agent that wrote the file stopped; absent while that agent is running.
@@ -76,8 +78,8 @@ pub fn load(directory: &StateDirectory, name: &str, address: IpAddr) -> StoredHo
     stored
 }
 
-/// Returns when the history file was last written. Every version that supports Compose writes it
-/// soon after an instance starts on any host.
+/// Returns when the history file was last written, which shows when an agent last ran here. Every
+/// agent version that supports Compose writes that file soon after an instance starts on any host.
 fn history_modified_at(directory: &StateDirectory) -> Option<Timestamp> {
     let history = directory.path()?.join("history.jsonl").metadata().ok()?;
     Some(history.modified().ok()?.into())

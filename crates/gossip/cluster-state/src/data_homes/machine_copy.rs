@@ -1,13 +1,14 @@
-//! Detects a clone of a home's machine, such as a VM snapshot that boots next to the original.
+//! Detects that this machine is a clone of a data home (a host that holds a service's data), such
+//! as a VM snapshot that boots next to the original.
 //!
-//! A home that starts at a new address has either moved or is a copy. The only way to tell is
-//! whether an agent with the same name responds at the former address. The original may be booting
-//! too, so the host keeps asking for [`COPY_CHECK_PERIOD`]. Its file keeps the former address
-//! during that time, so a copy that cloud-init renames does not inherit any home either.
+//! A home that starts at a new address has either moved or is a copy. It is a copy if an agent with
+//! the same name responds at the former address. The original may be booting too, so the host keeps
+//! asking for [`COPY_CHECK_PERIOD`]. The homes file keeps the former address during that time, so
+//! that a copy does not become a home even if cloud-init renames it.
 //!
-//! A copy joins no cluster, because it would take over the name as soon as the original restarts.
-//! It only tells the members that it exists. Its own containers reach its own data, which is what a
-//! backup test needs.
+//! A copy does not join the cluster, because it would take over the host name as soon as the
+//! original restarts. It only tells the members that it exists. The containers on a copy use the
+//! copy's data, as a backup test requires.
 
 use std::{
     net::{IpAddr, SocketAddr},

@@ -37,7 +37,8 @@ pub struct HomeManager {
 }
 
 impl HomeManager {
-    /// Publishes the stored homes. Routing then waits until [`Self::run_sync`] has synced them.
+    /// Publishes the homes table loaded from disk. Routing does not start until [`Self::run_sync`]
+    /// has synced the table with peers.
     pub fn new(
         gossip: Handle,
         views_rx: watch::Receiver<Arc<View>>,
@@ -93,8 +94,8 @@ impl HomeManager {
         self.run(exchange).await
     }
 
-    /// Syncs the table with the hosts that are homes. Returns those that are still members but do
-    /// not respond, as in the seconds before a failure is detected.
+    /// Syncs the homes table with the hosts that hold service data. Returns those hosts that are
+    /// still members but do not respond, as in the seconds before a failure is detected.
     pub async fn unresponsive_homes(&self) -> Vec<String> {
         let (homes, mut members) = (self.homes(), self.observe().sync_peers());
         members.retain(|member| homes.hosts().any(|(_, host)| host == member.name));

@@ -1,12 +1,13 @@
 //! Replicates the [`catalog::Homes`] table (which host has each service's data) between agents, and
 //! records new decisions in it.
 //!
-//! Service records cannot carry a home, since a home must outlive its instance and its host. So
-//! each agent stores the whole table, in [`catalog::LocalHost::homes`], and compares it with those
-//! of a few members: soon after startup, a change or a new member, and then less and less often. A
-//! cluster without homes sends nothing after startup.
+//! A service's *home* is the host that holds its data. A home must be remembered after its instance
+//! and its host are gone, so it cannot be part of a service record. Instead, each agent stores the
+//! whole table in [`catalog::LocalHost::homes`], and compares it with the tables of a few members.
+//! Such a round runs soon after startup, after a change and after a member joins, and then less and
+//! less often. A cluster without homes sends nothing after startup.
 //!
-//! [`HomeSync`] schedules those rounds. An [`TableExchange`] runs one round, or one operator's
+//! [`HomeSync`] schedules those rounds. A [`TableExchange`] runs one round, or one operator's
 //! decision, on the host's [`HomesTable`]. These three are pure; [`HomeManager`] performs their
 //! I/O.
 

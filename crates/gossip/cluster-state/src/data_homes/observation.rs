@@ -32,7 +32,7 @@ impl HomesContext {
         self.members.iter().find(|member| member.name == name)
     }
 
-    /// Returns the other members that support homes.
+    /// Returns the other members whose agent version can sync the homes table.
     pub(super) fn sync_peers(&self) -> Vec<Member> {
         let is_partner =
             |member: &&Member| member.name != self.hostname() && supports_homes(member);

@@ -1,4 +1,5 @@
-//! The schedule on which an agent compares its homes with those of others. Pure.
+//! Schedules when an agent compares its homes table (which host holds each service's data) with its
+//! peers' tables. Pure.
 
 use std::{
     collections::BTreeSet,
@@ -56,9 +57,9 @@ impl SyncSchedule {
         self.due = Some(now + pause);
     }
 
-    /// Records the current members. A new member may be returning from a partition, so it triggers
-    /// a round. In a large cluster only a few agents query it, but the returning host sees all
-    /// members as new.
+    /// Records the current members. A new member triggers a sync round, because it may be returning
+    /// from a partition. In a large cluster only a few agents query that member. That is enough: to
+    /// the returning host all members are new, so it starts a round itself.
     pub(super) fn update_members(
         &mut self,
         partners: Vec<Member>,

@@ -15,8 +15,8 @@ use super::{
 };
 use crate::peer_query::{self, QueryTopic};
 
-/// Timeout for a peer's response. Shorter than a starting agent waits for homes, so that one
-/// unresponsive member does not hide the other members' responses.
+/// Timeout for a peer's response. It is shorter than the time that a starting agent waits for the
+/// homes table, so that one unresponsive member does not hide the other members' responses.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Query that compares homes tables by digest. The first JSON key selects the [`QueryTopic`].
@@ -40,7 +40,7 @@ pub struct HomesResponse {
     pub homes: Option<Homes>,
 }
 
-/// A decision on the home of a service.
+/// A decision about which host holds a service's data (its home).
 #[derive(Debug)]
 pub struct HomeDecision {
     /// The service's name, such as `shop/db`.
@@ -53,7 +53,8 @@ pub struct HomeDecision {
     pub client: Option<IpAddr>,
 }
 
-/// The homes, with the host and the cluster for which they are valid.
+/// The table of data homes (which host holds each service's data), with the host and the cluster
+/// for which it is valid.
 #[derive(Debug)]
 pub struct HomesTable {
     homes: Arc<Homes>,
@@ -160,7 +161,7 @@ impl HomesTable {
         }
     }
 
-    /// Makes the decisions that need no operator.
+    /// Records the data homes that can be determined without an operator.
     pub(super) fn make_automatic_decisions(&mut self, seen: &HomesContext) {
         self.follow_rename(seen);
         for (service, host) in self.unrecorded_moves(seen) {
@@ -187,7 +188,8 @@ impl HomesTable {
         let _ = self.record(&decision, seen);
     }
 
-    /// Moves this host's homes to its new name after a rename, since its volumes stay with it.
+    /// After this host is renamed, updates the entries that name it as a service's home, since its
+    /// volumes stay with it.
     fn follow_rename(&mut self, seen: &HomesContext) {
         let own = seen.hostname();
         let former = mem::replace(&mut self.origin.host, own.to_owned());
@@ -217,8 +219,8 @@ impl HomesTable {
         let moves = copies.filter_map(|copy: &Service| {
             let records: Vec<_> = all().filter(|record| record.name == copy.name).collect();
             let successor = downgrade::successor(homes.get(&copy.name)?, &records)?;
-            // A current agent on that host would have recorded a real move, so without an older
-            // agent this is a mistaken `up`.
+            // A current agent on the new host would have recorded a real data move. So unless an
+            // older agent ran there, someone ran `up` on the wrong host.
             let had_older_agent = if *successor.hostname == *view.catalog.hostname {
                 let time = downgrade.as_ref()?;
                 (time.start.minus(downgrade::ROUNDING)..time.end).contains(&successor.created)
@@ -232,7 +234,8 @@ impl HomesTable {
 
     fn record_first_homes(&mut self, seen: &HomesContext) {
         for (service, host) in homeless_services(&seen.view, &self.homes) {
-            // The `sidecar compose` of an older agent would move the data without a decision.
+            // Skip hosts with an older agent: its `sidecar compose` would move the data without
+            // updating the homes table.
             if !seen.member(&host).is_some_and(supports_homes) {
                 continue;
             }
@@ -253,7 +256,7 @@ impl HomesTable {
 /// currently routed to.
 pub(super) fn homeless_services(view: &View, homes: &Homes) -> Vec<(String, String)> {
     let named = view.routes.named.iter();
-    // The view may be older than a command to forget the home.
+    // The view may predate an operator's command to forget this service's home.
     let is_homeless =
         |name: &str| homes.host_of(name).is_none() && view.host.homes.host_of(name).is_none();
     named

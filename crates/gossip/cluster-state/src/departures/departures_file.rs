@@ -36,8 +36,8 @@ pub fn load(
     restore(stored.unwrap_or_default(), &members.lost(), now)
 }
 
-/// Keeps only the entries of stored members. Those members are discarded when the host may have
-/// moved to another cluster.
+/// Keeps only the departed hosts that are also in the stored member list. That list is discarded
+/// when this host may have moved to another cluster.
 fn restore(
     mut stored: Vec<DepartedHost>,
     members: &[LostMember],

@@ -1,10 +1,13 @@
 //! Replicates the list of hosts that have died or left, which gossip forgets within a minute.
 //!
-//! Each agent lists the departures that it sees. It compares its list with that of one peer after
-//! its start, when a host dies or returns, and periodically while one is dead. So a new agent
-//! learns of earlier deaths, all agents agree on the time of last contact, and an agent that was
-//! offline learns that a host has left or was forgotten. A cluster without dead hosts sends
-//! nothing.
+//! Each agent lists the departures that it sees. It compares its list with one peer's list after
+//! startup, when a host dies or returns, and periodically while a host is dead. As a result:
+//!
+//! - a new agent learns of earlier deaths;
+//! - all agents agree on the time of last contact;
+//! - an agent that was offline learns that a host has left, or that an operator has removed it.
+//!
+//! A cluster without dead hosts sends nothing.
 
 pub mod departures_file;
 pub mod silent_host_evidence;
@@ -39,8 +42,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long after startup the members known to the previous agent have to reappear before they
 /// count as dead.
 const REAPPEAR_TIMEOUT: Duration = Duration::from_secs(30);
-/// Average number of agents that query a dead host's predecessor in name order. More would exhaust
-/// its connections.
+/// Average number of agents that, after a host dies, query the member that precedes it in name
+/// order (and so probed it most often). More would exhaust that member's connections.
 const PREDECESSOR_QUERIERS: f64 = 32.0;
 
 /// Query with the sender's list of departed hosts, without their instances.
@@ -203,7 +206,7 @@ impl Departures {
         let (mut compared, mut is_informed) = (Vec::new(), false);
         loop {
             sleep(CHANGE_DELAY).await;
-            // An empty merge expires old entries.
+            // Merging an empty list removes the expired departed-host entries.
             if !self.snapshot().departed.is_empty() {
                 self.send_command(WriterCommand::MergeDeparted(Vec::new()))
                     .await;
@@ -225,7 +228,8 @@ impl Departures {
             compared = dead;
             let mut checked = snapshot.departed.clone();
             let has_other_deaths = |view: &Arc<View>| {
-                // Most views differ only in their records.
+                // Skip views in which the departed hosts are unchanged; most views differ only in
+                // their service records.
                 if view.catalog.departed.ptr_eq(&checked) {
                     return false;
                 }
@@ -262,9 +266,9 @@ impl Departures {
         }
     }
 
-    /// Marks members known to the previous agent as dead if they do not reappear, unless a
-    /// longer-running peer would know better. After a power failure of all hosts, no agent has seen
-    /// the death of a host that stays off.
+    /// Marks members that the previous agent knew as dead if they do not reappear. Skipped if a
+    /// peer has been running longer, as that peer knows better. This covers a power failure of all
+    /// hosts, after which no agent has seen the death of a host that stays off.
     async fn mark_missing_members_dead(&self) {
         let started = now().wall;
         sleep(REAPPEAR_TIMEOUT).await;

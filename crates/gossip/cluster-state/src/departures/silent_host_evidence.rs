@@ -1,9 +1,10 @@
-//! Stops waiting for a [silent host](catalog::SilentHost) early if it was expelled, another member
-//! has its address, or the machine at that address is up but runs no agent.
+//! Ends the grace period of a [silent host](catalog::SilentHost) (a dead host that may only be cut
+//! off) early. This happens if the host was expelled, if another member has its address, or if the
+//! machine at that address is up but runs no agent.
 //!
-//! Such a machine is not merely cut off: its agent has exited, it has rebooted, or it is a
-//! different machine. No agent health-checks its instances, and their ports may belong to other
-//! processes.
+//! In the last case the machine is not merely cut off: its agent has exited, it has rebooted, or it
+//! is a different machine. No agent health-checks its instances, and their ports may belong to
+//! other processes.
 
 use std::{io::ErrorKind, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -23,7 +24,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of hosts to probe. For the others, the full grace period applies.
 const PROBED_HOSTS_MAX: usize = 64;
 
-/// Probes the silent hosts until the writer task exits.
+/// Probes the dead hosts that are still in their grace period, until the catalog writer task exits.
 pub async fn watch(departures: Departures, is_expelled: impl Fn(&str) -> bool) {
     let mut views_rx = departures.views_rx.clone();
     let has_silent = |view: &Arc<View>| !view.catalog.silent.is_empty();

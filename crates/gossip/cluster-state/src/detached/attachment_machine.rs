@@ -1,25 +1,26 @@
-//! State machine for this host's attachment: schedules reachability tests, chooses the peers, and
-//! evaluates their reports. Pure.
+//! State machine that decides whether this host stays in gossip or detaches from it: schedules
+//! reachability tests, chooses the peers that run them, and evaluates their reports. Pure.
 //!
 //! | from | event | to |
 //! |---|---|---|
 //! | any | all reports of a round are successes | member |
-//! | any | some are | partly reached |
-//! | member, partly reached | none is | doubtful |
-//! | doubtful | none is again; for [`OUTAGE_MIN`] if a peer has ever reached this address | detached |
-//! | partly reached, doubtful | no member can be asked | member |
-//! | doubtful, detached | a lost member reports a success, see [`super::path_search`] | partly reached |
+//! | any | some reports are successes | partly reachable |
+//! | member, partly reachable | no report is a success | doubtful |
+//! | doubtful | another round fails; rounds must fail for [`OUTAGE_MIN`] if a peer has ever reached this address | detached |
+//! | partly reachable, doubtful | no member can be asked | member |
+//! | doubtful, detached | a lost member reports a success, see [`super::path_search`] | partly reachable |
 //! | detached | it gets its first instance, and pings used to arrive | doubtful |
 //! | detached | the catalog is stale, and a host connects or [`STALE_MAX`] passes | member |
 //! | detached | no member can test it, and a backoff of [`REJOIN_BACKOFF`] has passed | member |
 //!
-//! Only positive evidence detaches: peers that this host reaches report that they cannot connect
-//! back. A partition or an overloaded host yields no report at all. One success outweighs all
-//! failures, unless the path [carries no service](AttachmentMachine::is_useless_path).
+//! A host detaches only on positive evidence: peers that it can reach report that they cannot
+//! connect back. A partition or an overloaded host yields no report at all. One successful test
+//! outweighs all failures, unless that path [carries no
+//! service](AttachmentMachine::is_useless_path).
 //!
-//! The fault may also affect only one port, and detaching would then withdraw services that work.
-//! So a host with instances detaches only if no ping reaches it either, which makes the members
-//! declare it dead anyway.
+//! The fault may affect only one port, and detaching would then withdraw services that work.
+//! Therefore a host with instances detaches only if no gossip ping reaches it either. In that case
+//! the members would declare it dead anyway.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -67,7 +68,8 @@ pub enum Action {
     /// Ask a peer for a reachability test, and pass the result to
     /// [`AttachmentMachine::handle_report`], even after a timeout.
     Ask(Peer, TestPurpose),
-    /// Prefer these members for fetching: their gossip does not arrive.
+    /// Fetch catalog changes from these members by preference, because their gossip does not reach
+    /// this host.
     Follow(Vec<SocketAddr>),
     /// Notify gossip and the follower of the new attachment state.
     Change(Attachment),
@@ -313,7 +315,8 @@ impl AttachmentMachine {
         let count = match self.attachment {
             Member if is_routine => 1,
             Member => PEERS_PER_ROUND,
-            // One peer of each side is asked again, so that the state lasts as long as its cause.
+            // Ask one peer that failed and one that succeeded again, so that the host stays partly
+            // reachable for as long as the fault lasts.
             PartlyReachable => {
                 for result in [true, false] {
                     let at = peers
@@ -325,13 +328,14 @@ impl AttachmentMachine {
                 }
                 PEERS_PER_ROUND
             }
-            // Prefer peers whose success would count and is likely.
+            // Prefer peers that are likely to connect, and whose success would keep this host in
+            // gossip.
             Doubtful => {
                 peers.sort_by_key(|peer| (!is_needed(peer), !self.reached_by.contains(&peer.name)));
                 PEERS_BEFORE_DETACH
             }
             Detached if self.seen.has_instances() => PEERS_PER_ROUND,
-            // A laptop stays in this state permanently, so it has to be cheap.
+            // A laptop stays detached permanently, so its test rounds have to be cheap.
             Detached => {
                 peers.sort_by_key(|peer| !is_needed(peer));
                 1
@@ -351,7 +355,8 @@ impl AttachmentMachine {
         }
         self.record_reports(round.reports);
         let (before, next) = (self.attachment, self.next_attachment(has_asked, now));
-        // A host in gossip misses only these peers' changes. A detached host may follow any member.
+        // A host that is still in gossip misses only the changes of the peers that cannot reach it,
+        // so it fetches from those. A detached host may fetch from any member.
         let has_failed = |peer: &&Peer| next != Detached && self.last_result(peer) == Some(false);
         let unreaching = round.peers.iter().filter(has_failed);
         let unreaching = unreaching.map(|peer| peer.address).collect();
@@ -368,7 +373,8 @@ impl AttachmentMachine {
         self.pause = match (before, self.attachment) {
             (_, Member) if is_flawless => ROUND_INTERVAL,
             (_, Member) if !has_asked => Duration::ZERO,
-            // The same instances stay unreachable, and the test of each costs packets.
+            // Back off: the same instances are still unreachable, and testing each one costs
+            // packets.
             (_, Member) if round.is_routine => {
                 (3 * self.pause).clamp(RETRY_INTERVAL, ROUND_INTERVAL)
             }
@@ -377,8 +383,8 @@ impl AttachmentMachine {
         };
     }
 
-    /// Whether a peer reaches the gossip address, and finds unreachable instances only if some are
-    /// known.
+    /// Whether `reports` confirm the last result: a peer reaches the gossip address, and it reports
+    /// unreachable instances if and only if the stored reports do.
     fn is_confirmed_by(&self, reports: &Reports) -> bool {
         let has_none = !self.has_unreachable_instances();
         let mut reports = reports.values();
@@ -427,9 +433,10 @@ impl AttachmentMachine {
         self.reached_by.insert(peer.to_owned());
     }
 
-    /// Whether a working path has no instance at either end, while the instances are on a host that
-    /// has never reached this one. Laptops behind one NAT would otherwise keep each other in a
-    /// cluster that declares them dead over and over.
+    /// Whether a peer's successful test should be ignored. That is the case if neither the peer nor
+    /// this host has instances, and the instances are on a host that has never reached this one.
+    /// Otherwise laptops behind one NAT would keep each other in a cluster that declares them dead
+    /// over and over.
     fn is_useless_path(&self, peer: &str, report: &ReachReport) -> bool {
         let is_beyond_nat = |(name, report): (&String, &ReachReport)| {
             !report.is_success()

@@ -1,10 +1,10 @@
-//! Fetches changes over outgoing connections while others cannot reach this host. The host follows
-//! one member until that fails.
+//! Fetches catalog changes over outgoing connections while other hosts cannot connect to this one.
+//! The host polls (*follows*) one member until a request fails, then picks another.
 //!
 //! | member | request | delay of a change |
 //! |---|---|---|
-//! | with a [`super::change_feed`] | held until there are changes, which the reply has | one round trip |
-//! | older agent | a comparison of roots, and the whole state if they differ | [`LONG_POLL_TIMEOUT`] |
+//! | with a [`super::change_feed`] | a long poll that returns the changes | one round trip |
+//! | older agent | a comparison of catalog hashes, and the whole state if they differ | [`LONG_POLL_TIMEOUT`] |
 //! | Go Sidecar, or a seed of unknown kind | the whole state | [`WHOLE_STATE_INTERVAL`] |
 //!
 //! Each reply makes the catalog current for a limited time. Times are measured since boot,
@@ -47,8 +47,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 const FULL_TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for failing over to another member before the catalog counts as stale.
 const FAILOVER_GRACE: Duration = Duration::from_secs(1);
-/// Interval of requests for the whole state: half of Go's default, so that the refresh of a record
-/// arrives before it expires.
+/// Interval of requests for the whole state: half of Go Sidecar's default exchange interval, so
+/// that the refresh of a record arrives before the record expires.
 const WHOLE_STATE_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum time between two full resyncs caused by differing catalogs. Catalogs can differ
 /// permanently because of limits or clocks.
@@ -76,11 +76,11 @@ pub struct Follower {
     pub attachment_rx: watch::Receiver<Attachment>,
     /// Members that cannot connect to this host.
     pub unreaching_rx: watch::Receiver<Vec<SocketAddr>>,
-    /// Receives the fetched records.
+    /// Sends the fetched records to the catalog writer.
     pub commands_tx: mpsc::Sender<WriterCommand>,
     /// Source of newer gossip keys, which no member can push to this host.
     pub keys: Option<Box<dyn KeyRenewal>>,
-    /// Receives whether the catalog is current.
+    /// Publishes whether the catalog is current.
     pub is_current_tx: watch::Sender<bool>,
 }
 
@@ -193,9 +193,9 @@ impl Follower {
         let state = self.fetch_with_timeout(source).await?;
         let is_whole = source.apply_reply(&state)?;
         let is_same = self.merge(state).await;
-        // Only a reply that shows a complete catalog makes a stale host current. A full reply
-        // counts even if the digest roots differ, which they may do permanently. A current host
-        // stays current, as most differences disappear with the next reply.
+        // A stale catalog becomes current only if the hashes now match or the reply had all
+        // records. The latter counts even if the hashes differ, which they may do permanently. A
+        // current catalog stays current, as most differences disappear with the next reply.
         if is_same || is_whole || *self.is_current_tx.borrow() {
             let until = source.current_until(asked_at);
             *lock(current_until) = until;

@@ -3,8 +3,8 @@
 //! [`AttachmentMachine`] is a pure state machine. [`ReachProber`] connects it to gossip and the
 //! clock, and the simulator to a virtual network.
 //!
-//! No failed test overrules a path that carries a service, and every state has an exit that needs
-//! no other host.
+//! Two invariants hold. A host never detaches while a working network path to it carries a service,
+//! whatever other tests report. And a host can leave every state without help from another host.
 
 mod attachment_machine;
 pub mod change_feed;

@@ -40,8 +40,8 @@ pub struct Peer {
     pub address: SocketAddr,
 }
 
-/// Gossip counters since startup. They replace reachability tests among Go Sidecars, and among
-/// older agents, which only test members.
+/// Gossip counters since startup. They show whether this host is reachable when no peer can test
+/// it: Go Sidecars run no reachability tests, and older agents only test members.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ProbeCounts {
     /// Probes sent by this host that were acknowledged.

@@ -1,8 +1,9 @@
 //! Searches for a working network path to hosts that are not members. Pure.
 //!
-//! A detached host counts as left, so gossip never contacts it, and it contacts only members. Two
-//! such hosts would stay apart although they reach each other. A host that lacks a part of its
-//! cluster therefore asks the lost members for a test, too.
+//! A detached host counts as having left, so gossip never contacts it, and it contacts only
+//! members. Two detached hosts would thus never find each other, even if they can connect. To avoid
+//! that, a host that misses part of its cluster also asks dead and departed members for a
+//! reachability test.
 
 use std::time::{Duration, Instant};
 

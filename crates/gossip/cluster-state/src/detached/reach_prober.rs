@@ -38,11 +38,11 @@ pub struct ReachProber {
     pub view_rx: watch::Receiver<Arc<View>>,
     /// Address at which peers reach this host.
     pub advertise_rx: watch::Receiver<IpAddr>,
-    /// Receives the reachability results.
+    /// Publishes the reachability results.
     pub status_tx: watch::Sender<ClusterStatus>,
-    /// Receives the attachment state derived from the results.
+    /// Publishes the attachment state derived from the results.
     pub attachment_tx: watch::Sender<Attachment>,
-    /// Receives the members that cannot connect to this host.
+    /// Publishes the members that cannot connect to this host.
     pub unreaching_tx: watch::Sender<Vec<SocketAddr>>,
     /// Whether the catalog of this host is current.
     pub is_current_rx: watch::Receiver<bool>,

@@ -65,8 +65,9 @@ pub struct SourceSelector {
 }
 
 impl SourceSelector {
-    /// Chooses a random member of the best kind, other than the last one. After several failures in
-    /// a row, all kinds and the seeds are candidates: the table may be outdated.
+    /// Chooses a random member with the best fetch protocol, other than the last one used. After
+    /// several failures in a row, all members and the seeds are candidates, since the member table
+    /// may be outdated.
     pub fn choose(
         &mut self,
         members: Candidates,
@@ -74,8 +75,8 @@ impl SourceSelector {
         rng: &mut impl Rng,
     ) -> Option<Candidate> {
         self.attempts = self.attempts.saturating_add(1);
-        // Do not cross-check this member in turn: the host would alternate between the halves of a
-        // split cluster.
+        // Try the member that the last source lost contact with. Do not check that member's losses
+        // in turn: this host would alternate between the halves of a split cluster.
         if let Some(witness) = self.witness.take() {
             self.known.clear();
             self.last = Some(witness.0);

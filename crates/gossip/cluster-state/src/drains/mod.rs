@@ -1,16 +1,16 @@
 //! Drained instances of this host, and their return to traffic. Pure.
 //!
-//! A drain is an operator's command and not a state of the instance. Checks do not end it, and
-//! neither does a restart of the agent, provided that the drains are stored and passed to the next
-//! agent. It ends by command, by its timeout, or with the instance.
+//! A drain is an operator's command, not a health state of the instance. It ends by command, by its
+//! timeout, or when the instance is removed. Health checks do not end it. Neither does an agent
+//! restart, provided that the drains are stored.
 //!
-//! The drain of the whole host is independent of those of single instances. It covers later
-//! instances, too, and so lasts through a reboot.
+//! The drain of the whole host is independent of the drains of single instances. It also covers
+//! instances that start later, so it lasts through a reboot.
 //!
-//! Go Sidecar ignores a change from `Draining` to `Alive`. For Go Sidecars an instance returns in
-//! two steps: it is `Unknown` for a moment, which they accept, and then `Alive`. A Go Sidecar that
-//! has missed the first step relays the second one as `Draining`, which this host notices. Then
-//! both steps are repeated, with backoff.
+//! Go Sidecar ignores a change from `Draining` to `Alive`. So an undrain has two steps: the
+//! instance is announced as `Unknown` for a moment, and then as `Alive`. A Go Sidecar that has
+//! missed the first step relays the second one as `Draining`. When this host sees that, it repeats
+//! both steps, with backoff.
 
 pub mod drains_file;
 
@@ -186,8 +186,9 @@ impl Drains {
 
     /// Returns the drains to store, if they have changed since the last call.
     ///
-    /// An empty list is stored too, once `is_complete` is set. Paused and stopping containers also
-    /// have the status `Draining`, and an agent without a stored list would drain them for good.
+    /// An empty list is stored too, once `is_complete` is set. Without a stored list, the next
+    /// agent would restore drains from the `Draining` records in the cluster. Paused and stopping
+    /// containers also have that status, and would then stay drained for good.
     pub(super) fn take_changed(&mut self, is_complete: bool) -> Option<Vec<Drain>> {
         let is_due = self.changed || (is_complete && !self.is_stored);
         self.changed = false;

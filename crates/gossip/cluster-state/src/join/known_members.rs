@@ -1,15 +1,16 @@
 //! Persists the cluster's members, so that a restarted agent finds them even if its seeds are gone,
-//! and continues to look for those that failed. Those that left are only listed when the gossip
-//! keys change.
+//! and keeps trying to reconnect to those that failed. Members that left are stored only to be
+//! listed when the gossip keys change. A missing or malformed file counts as empty.
 //!
-//! The members are valid only for the cluster name and the seeds that they were written with: a
-//! host with other settings may have moved to another cluster. The file also has the cluster's
-//! identity for each of the last lists of seeds, so that a host returns to its cluster when a wrong
-//! list is corrected. A missing or malformed file counts as empty.
+//! The stored members are valid only for the cluster name and seeds that they were written with: a
+//! host with other settings may have moved to another cluster. The file also keeps the cluster ID
+//! for each of the last few seed lists, so that a host returns to its cluster when a wrong seed
+//! list is corrected.
 //!
-//! A machine image may contain the file. Identities are therefore valid only for the name and
-//! address that wrote them. After a change of one of these, the members are contacted only if no
-//! seed responds; after a change of both, never.
+//! The file may have been copied as part of a machine image. The cluster IDs are therefore valid
+//! only for the host name and address that wrote them. If the name or the address has changed, the
+//! stored members are contacted only if no seed responds. If both have changed, they are never
+//! contacted.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,8 +42,8 @@ const FILE: StateFile = StateFile {
 const MEMBERS_MAX: usize = 256;
 /// Maximum number of seed lists for which a cluster identity is stored.
 const IDENTITIES_MAX: usize = 4;
-/// Delay before a write, to collect changes, and minimum time between two writes with the same
-/// identity.
+/// Delay before a write, to batch changes, and minimum time between two writes while the cluster ID
+/// is unchanged.
 const WRITE_DELAY: Duration = Duration::from_millis(300);
 const WRITE_INTERVAL_MIN: Duration = Duration::from_secs(60);
 
@@ -226,7 +227,8 @@ impl KnownMembers {
             if self.update(&members, gossip.lost_members().await) {
                 state.save_json(FILE, &self.written).await;
             }
-            // The next agent must know the identity, and that there are peers.
+            // The next agent must know the cluster ID and whether there are peers, so changes to
+            // these are urgent.
             let essence = |members: &[Member]| {
                 (
                     member_meta::cluster_of(&self.name, members),

@@ -101,9 +101,9 @@ impl fmt::Debug for Joiner {
     }
 }
 
-/// Non-advertised addresses of members: a seed's additional addresses, and published ones. Each
-/// maps to the member names known after the last exchange with that address; the agent behind it
-/// was one of them.
+/// Addresses at which members are reachable but which they do not advertise, such as a seed's
+/// additional addresses. Each address maps to the names of all members known after the last
+/// exchange with it; the agent at that address is one of them.
 #[derive(Debug, Default)]
 struct AddressAliases(BTreeMap<SocketAddr, BTreeSet<String>>);
 
@@ -400,9 +400,9 @@ pub async fn resolve(
     (addresses, seed_errors)
 }
 
-/// Whether an agent whose gossip is `bound` to an address listens at `address`. If it is bound to
-/// all addresses, this applies to each address of this host, including 127.0.0.1 and those of its
-/// name in `/etc/hosts`.
+/// Whether `address` is this agent's own gossip address, given the address that it is `bound` to.
+/// If it is bound to all interfaces, every address of this host counts, including 127.0.0.1 and
+/// those of its name in `/etc/hosts`.
 pub fn is_own_address(address: SocketAddr, advertised: IpAddr, bound: SocketAddr) -> bool {
     address == SocketAddr::new(advertised, bound.port())
         || address == bound

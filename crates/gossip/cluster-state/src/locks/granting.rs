@@ -5,8 +5,8 @@
 //! |---|---|---|
 //! | idle | a lock is granted | counting |
 //! | counting | a second has passed, and no lock is left | idle |
-//! | counting | a second has passed, and a silent holder has lost its agent | probing |
-//! | probing | each probe has a result | counting; the second does not count for the machines that are up |
+//! | counting | a second has passed, and a holder has stopped renewing and its agent is down | probing |
+//! | probing | each probe has a result | counting; locks of holders whose machines are up do not age |
 
 use std::{
     collections::{BTreeSet, VecDeque},

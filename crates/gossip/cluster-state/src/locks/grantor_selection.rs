@@ -1,9 +1,11 @@
 //! Selects the hosts that grant the lock of a job. Pure.
 //!
-//! The hosts with the data of the job's dependencies have to grant it: a job that cannot reach them
-//! cannot work either, so only one side of a partition runs it. But a project may have no data, and
-//! its data appears at the first deploy and may move. So the first members by name grant every lock
-//! too, and two hosts that disagree about where the data is still ask a common one.
+//! A lock must be granted by the hosts that hold the data of the job's dependencies. A job that
+//! cannot reach those hosts cannot work either, so only one side of a partition runs it.
+//!
+//! That alone is not enough: a project may have no data, and its data may appear or move. Therefore
+//! the first few members in name order also grant every lock. Two hosts that disagree about where
+//! the data is then still ask a common grantor.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +27,7 @@ pub(super) type LockSupport = BTreeMap<String, bool>;
 pub(super) enum GrantorRole {
     /// The host has the data of this service, and must respond.
     Home(String),
-    /// The host must respond, since there is no home to grant the lock.
+    /// The host must respond, since no host with the data of a dependency can grant the lock.
     Required,
     /// The host need not respond, but a rejection from it counts.
     Optional,

@@ -1,17 +1,16 @@
 //! State machine of a lock holder: acquires, renews and releases the locks of this host's jobs.
 //! Pure.
 //!
-//! Each lock goes through rounds of its own, so an unresponsive grantor delays only the locks that
-//! it grants. A round begins after a request, a change of the jobs, or a rest of
-//! [`RENEW_INTERVAL`], but never during another round of its lock: requests for one lock stay in
-//! order.
+//! Each lock is processed in its own rounds, so an unresponsive grantor delays only the locks that
+//! it grants. A round begins after a request, after a change of the job containers, or after
+//! [`RENEW_INTERVAL`]. Rounds of one lock never overlap, so its requests stay in order.
 //!
 //! | from | event | to |
 //! |---|---|---|
-//! | resting | a round begins with an attempt | taking, at the first grantor |
+//! | resting | a round begins with a pending attempt to acquire the lock | taking, at the first grantor |
 //! | resting | a round begins without one | settling |
-//! | taking | the grantor grants the lock, or is optional and silent | taking, at the next one |
-//! | taking | it was the last one, names another holder, or is required and silent | settling; the attempts get their outcome |
+//! | taking | the grantor grants the lock, or is optional and does not respond | taking, at the next one |
+//! | taking | the grantor was the last one, names another holder, or is required and does not respond | settling; the attempts get their outcome |
 //! | settling | all grantors have responded or timed out | resting; the lock is forgotten if nothing needs it |
 //!
 //! To settle is to renew the lock while there is a [`LockDemand`] for it, and otherwise to release
@@ -40,7 +39,8 @@ use super::{
 
 /// Interval between lock renewals.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
-/// How long after its last attempt a lock container counts as waiting. It retries every second.
+/// How long a job counts as waiting for its lock after the last attempt to acquire it. The job's
+/// lock container retries every second.
 const WAITING_TTL: Duration = Duration::from_secs(5);
 /// How often jobs that are not running are checked for possible overlaps with other hosts.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -454,8 +454,8 @@ impl JobLock {
                 self.demand.grant_deploy_lock(seen.now);
             } else {
                 info!(job, "this host has the lock of a job");
-                // The observation is older than the outcome, so it cannot include the start that
-                // this grant allows.
+                // `seen` was captured before this grant, so it cannot already include the job start
+                // that the grant allows.
                 self.demand.grant(&seen.job(job), seen.now);
             }
         }

@@ -1,14 +1,18 @@
 //! Locks that let each job of a Compose project, such as a migration, run on one host at a time.
 //!
-//! Compose starts a job after its lock container has exited, and that container polls the local
-//! agent until it has the lock. The agent ([`holding`]) acquires the lock from a few hosts
-//! (`grantor_selection`), renews it while Docker shows the job running (`hold_duration`), and then
-//! releases it. It stores nothing: the next agent finds the job's container. Each granting host
-//! ([`granting`]) stores its `grant_table`. [`LockHolder`] and [`Grantor`] perform the I/O for
-//! these two state machines.
+//! Each job has a helper, its *lock container*, which polls the local agent and exits once the lock
+//! is granted. Compose starts the job only after that.
 //!
-//! A lock container starts when all other dependencies of its job are met. So a job that has its
-//! lock waits for no other, and chains of jobs cannot deadlock.
+//! The agent acquires the lock from a few hosts, the *grantors*. It renews the lock while Docker
+//! shows the job running, and then releases it. The holder stores nothing on disk: after a restart,
+//! the agent finds the job's container. Each grantor stores the locks that it has granted.
+//!
+//! - [`holding`] is the holder's state machine, and [`LockHolder`] performs its I/O.
+//! - [`granting`] is the grantor's state machine, and [`Grantor`] performs its I/O.
+//! - The modules `grantor_selection` and `hold_duration` decide whom to ask, and for how long.
+//!
+//! A lock container starts only when all other dependencies of its job are met. A job that has its
+//! lock thus never waits for another job, so chains of jobs cannot deadlock.
 //!
 //! A *deploy lock* is the same kind of lock, held by `sidecar deploy` while it replaces a service
 //! that it has to stop first. The command requests it through the API, and renews it itself.

@@ -1,5 +1,5 @@
-//! Gossip metadata of a member: the two fields of Go Sidecar, which its peers decode, and those of
-//! this agent, which Go Sidecar ignores.
+//! Gossip metadata of a member, a JSON object. It has the two fields that Go Sidecar requires, plus
+//! this agent's own fields, which Go Sidecar ignores.
 //!
 //! Released agents search the text for fields, so the order and spelling of [`MemberMeta::encode`]
 //! are fixed.
@@ -20,8 +20,9 @@ use sys::version::Version;
 /// member, and state exchanges compare digests first. An incompatible protocol needs another
 /// number.
 const GENERATION: &str = "1";
-/// The feature level of this agent; see [`MemberMeta::supports`]. One field per feature would take
-/// space away from the cluster name.
+/// The feature level of this agent; see [`MemberMeta::supports`]. It is a single number because
+/// metadata is limited in size, and one field per feature would leave less space for the cluster
+/// name.
 const FEATURE_LEVEL: u64 = 8;
 
 /// Start of the field with the value of [`TunnelMode`].
@@ -69,7 +70,8 @@ pub enum Feature {
     /// Has a [`crate::detached::change_feed`], and tests the address of a host that is not a
     /// member.
     DetachedHosts,
-    /// Responds to the queries of [`crate::data_homes`], and routes according to the homes.
+    /// Responds to the queries of [`crate::data_homes`], and routes a stateful service to the host
+    /// that holds its data.
     Homes,
     /// Responds to the requests of [`crate::locks`].
     Locks,

@@ -1,13 +1,13 @@
 //! Detects broken network paths between this host and individual members, such as a firewall rule
 //! or a stale route.
 //!
-//! Such a member stays alive, because indirect pings reach it or because it refutes each suspicion.
-//! This host then connects to its gossip port. While that fails, this host's routes keep the
-//! member's instances in reserve.
+//! Gossip keeps such a member alive, because indirect pings reach it or because it refutes each
+//! suspicion. This host then tries to connect to the member's gossip port. While that fails, this
+//! host routes to the member's instances only as a last resort.
 //!
-//! A stateful firewall may let all pings through. Then only the reachability tests that the member
-//! requests fail. Such a path is reported but changes no route, as the fault may affect only one
-//! port.
+//! A stateful firewall may let all pings through. Then the only sign is that this host fails to
+//! connect when the member asks it for a reachability test. Such a path is reported but changes no
+//! route, as the fault may affect only one port.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -1,10 +1,13 @@
 //! Reachability test: peers test whether they can connect to this host, as only they can know.
 //!
-//! The request goes to members that support it according to their metadata. A peer connects to the
-//! requesting host's gossip address, and to endpoints of its instances as listed in the peer's own
-//! catalog. The request names the address, since a host that peers cannot reach is dead or detached
-//! for them; an announcement would direct their probes there as well. The report returns on the
-//! connection of the request. A missing report is not an error.
+//! This host sends a test request to members whose metadata says that they support it. The peer
+//! connects to this host's gossip address, and to the endpoints of this host's instances that the
+//! peer's catalog lists. It returns its report on the connection of the request. A missing report
+//! is not an error.
+//!
+//! The request contains the address to test, because peers list an unreachable host as dead or
+//! detached. Announcing the address through gossip instead would also direct their gossip probes to
+//! it.
 //!
 //! The results decide whether this host is a member, see [`crate::detached`].
 
@@ -150,7 +153,7 @@ pub(crate) fn endpoints(snapshot: &Snapshot, host: &str) -> BTreeSet<AnnouncedEn
 }
 
 /// Returns the endpoints of `host` that this host connects to directly. There are none if either
-/// host is private, as their ports may be closed.
+/// host requires tunnels, as their ports may be closed.
 fn direct_endpoints(view: &View, host: &str) -> Vec<AnnouncedEndpoint> {
     let peer = view.catalog.tunnel_hosts.get(host);
     match view.host.is_private || peer.is_some_and(|peer| peer.is_private) {

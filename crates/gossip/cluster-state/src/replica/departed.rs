@@ -59,7 +59,7 @@ impl Replica {
         self.state.expire_departed(now);
     }
 
-    /// Ends the wait for a silent host.
+    /// Ends the grace period of a dead host that might only have been cut off.
     pub(crate) fn end_silence(&mut self, name: &str) {
         self.state.end_silence(name);
     }

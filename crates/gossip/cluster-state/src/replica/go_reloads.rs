@@ -1,7 +1,8 @@
 //! Makes Go Sidecars reload their proxies after an instance of this host has changed its address.
 //!
-//! Go Sidecar stores the new record, but reloads only for an unknown ID or a new status. A
-//! tombstone with an ID of its own causes that reload, and affects no route.
+//! Go Sidecar stores the new record, but reloads its proxy only for an unknown instance ID or a new
+//! status. So this host publishes a tombstone with a made-up ID, which triggers the reload and
+//! affects no route.
 
 use std::{
     collections::BTreeMap,

@@ -97,9 +97,9 @@ impl Replica {
             && !hold.except.contains(&instance.id)
     }
 
-    /// Whether the held instances must get traffic because nothing can substitute for them. Once
-    /// one is serving it continues; otherwise instances on two hosts would yield to each other
-    /// forever.
+    /// Whether the held instances must get traffic because no other instance can take it. Once a
+    /// held instance is serving it keeps serving; otherwise instances on two hosts would yield to
+    /// each other forever.
     fn must_suspend(&self, hold: &Hold) -> bool {
         let groups = [Claimants::InProject, Claimants::OfService];
         let mut has_substitute = false;
@@ -121,7 +121,8 @@ impl Replica {
         if instance.hostname != self.hostname {
             return !instance.traits.has_data() && !instance.lacks_tunnel();
         }
-        // A stopping instance is announced as alive only because the held ones are not.
+        // A stopping local instance is no substitute: it is announced as alive only because the new
+        // instances are on hold.
         let own = self.instances.get(&key_of(instance));
         own.is_none_or(|own| !own.can_serve)
     }

@@ -63,8 +63,9 @@ pub(super) struct LocalInstance {
     /// Whether the instance keeps serving, or stays listed after a crash, because no other instance
     /// replaces it.
     is_last: bool,
-    /// Creation time known to this agent or a previous one. A static file does not contain the age
-    /// of a service, which can decide the owner of a port.
+    /// Creation time of the instance, as known to this agent or a previous one. It is kept because
+    /// age can decide which service owns a port, and the static discovery file has no creation
+    /// times.
     pub(super) first_created: Timestamp,
     /// Whether the instance was in its discovery source's first listing.
     pub(super) is_found_at_start: bool,
@@ -177,8 +178,8 @@ impl LocalInstance {
     /// crash, to another service that claims one of this instance's ports. Otherwise the port would
     /// stay with the crashed service forever.
     ///
-    /// A claim that was already waiting before the crash is not a replacement, or a restart loop
-    /// would hand it the clients.
+    /// A service that was already waiting for the port before the crash is not a replacement.
+    /// Otherwise a restart loop would hand the port's clients to that service.
     fn competes_with(&self, other: &Service) -> bool {
         if other.name == self.service.name {
             return true;
@@ -207,9 +208,9 @@ impl LocalInstance {
         }
     }
 
-    /// Whether this instance has crashed and is still wanted although `other` runs. Compose removes
-    /// containers that a project no longer wants, so only a successor on this host replaces one. An
-    /// instance with data is never wanted next to another.
+    /// Whether this crashed instance should stay listed although `other` runs. Compose removes
+    /// containers that a project no longer wants, so a crashed one is replaced only by a successor
+    /// on this host. An instance with data never stays listed next to another instance.
     fn is_wanted_beside(&self, other: &Service) -> bool {
         let own = &self.service;
         let is_successor = other.hostname == own.hostname
@@ -349,7 +350,7 @@ impl Replica {
         {
             own.first_created = stored.created;
         }
-        // `joined` restores the drains of the instances that were found before the join.
+        // `finish_first_join` restores the drains of the instances that were found before the join.
         if is_new && crashed_at.is_none() && self.joined {
             self.restore_drain(&key, now);
         }
@@ -574,8 +575,8 @@ impl Replica {
         if is_held {
             record.traits.set_held();
         }
-        // Here `Unhealthy` stands for a crash or a drain, so the instance must not become a
-        // fallback even if no healthy instance is left.
+        // Here `Unhealthy` stands for a crash, a drain or a hold. Routing must not fall back to
+        // this instance, even if no healthy instance is left.
         if status == Status::Unhealthy && (own.crash.is_some() || is_drained || is_held) {
             record.traits.clear_fallback();
         }
@@ -610,10 +611,13 @@ impl Replica {
 
     /// Timestamps a local record, applies it and broadcasts it.
     ///
-    /// The timestamp is the current time, or just above `newer_than`, the stored record and any
-    /// dropped tombstones, because peers would ask this host to confirm an older one. Other
-    /// records' timestamps are ignored: a Go Sidecar that takes over this host uses the current
-    /// time, and would lose against any record that is ahead of it.
+    /// The timestamp is the current time, raised if necessary to just above `newer_than`, the
+    /// stored record and any dropped tombstones. Peers would not accept an older one without asking
+    /// this host to confirm it.
+    ///
+    /// The timestamps of other instances' records are ignored. If this host is rolled back to Go
+    /// Sidecar, that uses the current time, and its records would lose against any that are dated
+    /// ahead.
     pub(super) fn publish(&mut self, record: Service, now: Now, newer_than: Timestamp) {
         let stored = self.state.record(&record.hostname, &record.id);
         let stored = stored.map(|stored| stored.updated);

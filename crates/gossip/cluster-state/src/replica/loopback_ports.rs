@@ -1,10 +1,12 @@
-//! Ports that the static file lists under the host's own name, and whose servers also listen on a
-//! loopback address.
+//! Chooses the announced address of static services on this host that also listen on a loopback
+//! address.
 //!
-//! They are announced at the advertised address, with a `Locality` that keeps each host's clients
-//! at its own instance. But a host whose own instance has a loopback address and no `Locality`, as
-//! with 0.7.0, may ignore that and share its clients. So while the service has such an instance,
-//! these ports keep their loopback addresses too.
+//! Normally such a port is announced at the host's advertised address, with a `Locality` that keeps
+//! each host's clients on their own host's instance.
+//!
+//! Another host may announce the same service at a loopback address and without a `Locality`, as
+//! version 0.7.0 does. That host may ignore this host's `Locality`, and send some of its clients
+//! here. While the service has such an instance, this host announces loopback addresses too.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -22,8 +24,8 @@ impl Replica {
         }
     }
 
-    /// Announces the instances of the services that the current input has changed, if their
-    /// addresses may depend on that.
+    /// Re-announces the local instances of the services that the current input has changed, if the
+    /// choice between loopback and advertised address may have changed.
     pub fn review_loopback_ports(&mut self, now: Now) {
         if self.loopback_ports.is_empty() {
             return;

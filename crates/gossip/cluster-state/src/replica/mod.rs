@@ -1,15 +1,15 @@
 //! Replica of the catalog: the records that this host announces, and the records that it accepts
 //! from peers. Pure: inputs and time go in, broadcasts and changes come out.
 //!
-//! Only the origin of a record writes it. This host is the origin of the instances that its own
-//! discovery finds. If a peer sends a newer, wrong record of such an instance, this host refutes it
-//! with a still newer timestamp. Records of this host that discovery does not know are stale
-//! records of a previous run once every source has completed its listing; until then "not seen yet"
-//! is not "gone".
+//! Only a record's *origin*, the host whose discovery found the instance, writes that record. If a
+//! peer sends a newer but wrong record of a local instance, this host refutes it with a still newer
+//! timestamp. A record under this host's name that discovery does not know is left over from a
+//! previous run. It counts as stale only once every discovery source has completed its first
+//! listing.
 //!
-//! Between agents, a record is valid as long as its host is a member, and is not repeated.
-//! Unchanged records are refreshed only while a Go Sidecar is in the cluster, and if their host
-//! name is not a member's.
+//! Between agents, a record stays valid as long as its host is a member, without being resent.
+//! Unchanged records are refreshed only while a Go Sidecar is in the cluster, or if their host name
+//! is not that of a member.
 //!
 //! An agent identifies itself in its metadata (`"Generation":1`, which Go Sidecar ignores). Its
 //! records do not expire, and are forgotten 3 h after it has gone. The first Go Sidecar that joins
@@ -17,9 +17,9 @@
 //! Go Sidecars write for a dead host are accepted as records; the host overrides them with newer
 //! timestamps when it returns.
 //!
-//! A restart takes no instance out of service: nothing is announced before the join, an unchecked
-//! instance keeps the status and the age that the cluster knows, and its service keeps its ports.
-//! `restart_records` has the exception.
+//! An agent restart takes no instance out of service. Nothing is announced before the join. Until
+//! its first health check, an instance keeps the status and age that the cluster knows, and its
+//! service keeps its ports. The `restart_records` module describes the one exception.
 
 mod departed;
 mod go_reloads;
@@ -122,7 +122,8 @@ pub struct Replica {
     loopback_ports: BTreeMap<(Protocol, u16), IpAddr>,
     /// Local instances whose records do not yet show the current states of their claims.
     outdated: BTreeSet<InstanceKey>,
-    /// Members that never let their claims wait: Go Sidecars and older agents.
+    /// Members that take a ServicePort without waiting for its current owner: Go Sidecars and older
+    /// agents.
     never_waiting: BTreeSet<String>,
     /// Start of this agent, or end of the last name conflict. Older records under this host's name
     /// were written by this host, or by a host that has gone. This can also apply to slightly newer
@@ -134,8 +135,9 @@ pub struct Replica {
     uptime: Option<Uptime>,
     /// Newest timestamp issued or received for an own record since this host's time last went back.
     last_timestamp: Timestamp,
-    /// Newest timestamp issued before this host's time ever went back. A record that is not newer
-    /// may be an echo of one of this host's own, regardless of the records announced since.
+    /// Newest timestamp issued before this host's clock last went back. A received record up to
+    /// this timestamp may be one of this host's own, relayed back by a peer, whatever has been
+    /// announced since.
     echo_timestamp_max: Timestamp,
     /// Offset from this host's time to the cluster's time, against which peers' timestamps are
     /// validated.
@@ -317,8 +319,8 @@ impl Replica {
         self.has_previous_run |=
             record.hostname == self.hostname && record.updated < self.sole_owner_since;
         let key = key_of(&record);
-        // Only the origin writes a record, so this host compares those of its instances or its name
-        // with its own knowledge.
+        // Only the origin may write a record. So a record of a local instance, or under this host's
+        // name, is checked against local state instead of being merged.
         if self.instances.contains_key(&key) {
             self.merge_instance_record(&key, record, now);
         } else if record.hostname == self.hostname {
@@ -341,7 +343,8 @@ impl Replica {
         now: Now,
     ) -> Vec<Arc<Service>> {
         let mut records: Vec<Arc<Service>> = records.into_iter().map(Into::into).collect();
-        // Dropped tombstones would otherwise hide live records that are older.
+        // Merge live records first. A tombstone that is merged and then dropped would otherwise
+        // cause older live records to be rejected.
         records.sort_by_key(|record| record.is_tombstone());
         let mut better = Vec::new();
         for record in records {
@@ -366,7 +369,8 @@ impl Replica {
     pub(crate) fn merge_fetched(&mut self, records: Vec<Service>, is_whole: bool, now: Now) {
         let listed: BTreeSet<InstanceKey> = records.iter().map(key_of).collect();
         for record in records {
-            // The origin cannot be asked to confirm a record.
+            // Treat the record as coming from its origin, which a detached host cannot ask for
+            // confirmation.
             self.merge_remote_from(Author::Origin, Arc::new(record), now);
         }
         if !is_whole {

@@ -1,13 +1,13 @@
 //! Resolves conflicts when another live host uses this host's name.
 //!
-//! In such a conflict this host is not the only writer of its records, and two hosts that refute
-//! each other would never stop. So a host that insists prevails: a record newer than this host's
-//! tombstone is accepted, and if both hosts announce the same instance, the one that is
-//! contradicted repeatedly yields. A warning informs the operator.
+//! In such a conflict two hosts write records under one name. If each kept refuting the other's
+//! records, they would never stop, so this host gives in when the other one insists. It accepts a
+//! record that is newer than its own tombstone. If both hosts announce the same instance, the host
+//! that is contradicted repeatedly stops refuting. A warning informs the operator.
 //!
-//! Records that are newer than the start of this agent and that it did not write belong to another
-//! host of its name. While gossip reports another owner of the name, and for 5 min afterwards, no
-//! tombstones are written for stale records.
+//! A record under this host's name belongs to the other host if it is newer than this agent's start
+//! and this agent did not write it. While gossip reports another host with the name, and for 5 min
+//! afterwards, no tombstones are written for stale records.
 
 use std::{
     sync::Arc,
@@ -168,8 +168,8 @@ impl Replica {
         }
     }
 
-    /// Handles a peer's record of an instance of this host. Accepts it if it is from a previous run
-    /// or an echo, and refutes it if it is wrong.
+    /// Handles a peer's record of a local instance. Accepts it if it is from a previous run or is
+    /// this host's own record relayed back, and refutes it if it is wrong.
     pub(super) fn merge_instance_record(
         &mut self,
         key: &InstanceKey,
@@ -238,7 +238,7 @@ impl Replica {
                 created: record.created,
                 ..own.service.clone()
             };
-            // Discovery knows no claim states.
+            // Compare without the port claim states, which discovery does not report.
             let discovered = || record.clone().with_claim_state(ClaimState::Holding);
             record.created < own.first_created && as_old.has_same_content(&discovered())
         })
@@ -266,9 +266,9 @@ impl Replica {
         false
     }
 
-    /// Timestamp above all echoes of this host's records, within the limit that peers accept. Then
-    /// later echoes, and responses to a record with this timestamp, are not mistaken for records of
-    /// another host.
+    /// Returns a timestamp above all those issued before this host's clock went back, within the
+    /// limit that peers accept. With it, this host's own old records, and responses to the new one,
+    /// are not mistaken for records of another host.
     fn min_timestamp_after_reset(&self, now: Now) -> Timestamp {
         self.echo_timestamp_max
             .min(self.plausible_timestamp_max(now))

@@ -31,7 +31,8 @@ impl Replica {
         self.local_claims.take_changed()
     }
 
-    /// Passes this host's local state to the claim decisions.
+    /// Passes this host's local state to the logic that decides which service owns each
+    /// ServicePort.
     pub fn set_host(&mut self, host: &LocalHost) {
         self.local_claims.set_host(host);
     }
@@ -52,8 +53,8 @@ impl Replica {
         for _ in 0..ROUNDS_MAX {
             let mut due = BTreeSet::from_iter(self.local_claims.take_due(now.monotonic));
             for change in &self.effects.changes[observed..] {
-                // The record alone identifies a static target, so it may be one that the previous
-                // agent has announced.
+                // A static instance is identified only by its record, so this tombstone may be for
+                // one that the previous agent announced.
                 if change.service.is_tombstone() && static_file::is_static_record(&change.service) {
                     self.local_claims
                         .note_end(&change.service, Workload::Static, now.monotonic);
@@ -114,14 +115,15 @@ impl Replica {
             let (service, protocol, port) = (claim.service.clone(), claim.protocol, claim.port);
             records.extend(self.state.claimants(Claimants::OfService(service)));
             records.extend(self.state.claimants(Claimants::Holding(protocol, port)));
-            // For waiting conflicting claims, only their existence matters. A local contender's
-            // record under its former name may look like one.
+            // Of the conflicting claims that are waiting, only one needs to be found. Take one more
+            // than there are local claimants, since a local claimant's record under its former name
+            // may look like a conflicting claim.
             let waiting = self.state.claimants(Claimants::Waiting(protocol, port));
             let rivals = waiting.filter(|record| self.local_claims.conflicts_with(record, claim));
             records.extend(rivals.take(own.len() + 1));
         }
-        // A holder has no precedence if it was merely faster in a simultaneous start, or if it
-        // would not have waited itself.
+        // The service that holds the port gets no precedence if it was merely faster in a
+        // simultaneous start, or if its host never waits for ports itself.
         let has_other_hosts = records
             .iter()
             .any(|record| record.hostname != self.hostname);

@@ -1,8 +1,9 @@
-//! Records with assigned ports from before the start of an agent.
+//! Keeps peers from routing to outdated records after an agent restarts. This concerns records with
+//! a host port that the Docker daemon assigned.
 //!
 //! After a restart of the Docker daemon, such a port may belong to another container. The new agent
-//! corrects its records only once it is a member and has a listing, so two rules cover the time
-//! before:
+//! can correct its records only once it has joined and listed the containers. Two rules cover the
+//! time before that:
 //!
 //! - The agent announces its start time in its metadata, which arrives together with its return.
 //!   Hosts that listed it as dead do not route to older records, and the agent writes a newer

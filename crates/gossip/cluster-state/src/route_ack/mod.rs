@@ -1,15 +1,15 @@
-//! Acknowledgement by all agents that their data planes follow a record. Each agent acknowledges
-//! once its data plane has applied routes that include the record. Pure.
+//! Lets a host wait until the proxies of all agents reflect a change to a record. Each agent
+//! confirms once its proxy (the data plane) has applied routes that include the record. Pure.
 //!
 //! ```text
-//! A → B  confirm          a number, and a record of A        (by stream; repeated until B answers)
-//! A → B  confirm routing  a number, any records, and whether B has to route to them or not
-//! B → A  confirmed        the number
+//! A → B  confirm          a request ID and a record of A   (by stream; repeated until B responds)
+//! A → B  confirm routing  a request ID, any records, and whether B has to route to them or not
+//! B → A  confirmed        the request ID
 //! ```
 //!
-//! The first request is for drains: it asks for this version of the record or a newer one. The
-//! second is for waits: it asks for the outcome, so that it also covers instances that B considers
-//! gone because their host is dead.
+//! Drains use `confirm`, which asks for this version of the record or a newer one. Commands that
+//! wait for routing use `confirm routing`, which asks whether the instances are routed. That also
+//! covers instances that B considers gone because their host is dead.
 //!
 //! The requests carry the records, so that they also work if gossip has not delivered them yet.
 //! Only agents are asked: Go Sidecars would mistake every such message for a record, and older
@@ -120,8 +120,8 @@ impl RoutedState {
         self.left_out.contains(&key)
     }
 
-    /// Whether the data plane serves all ServicePorts of an instance. Only then does it decide
-    /// which instances get requests.
+    /// Whether this host's proxy listens on all ServicePorts of an instance. Only then does the
+    /// proxy control which instances get requests.
     pub(super) fn serves_ports(&self, record: &Service) -> bool {
         let mut ports = record.port_list().iter();
         ports.all(|port| {

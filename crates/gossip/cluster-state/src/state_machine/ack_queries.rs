@@ -16,9 +16,9 @@ impl ClusterMachine {
     /// Starts asking all agents for confirmations. The result is an [`Action::Applied`] with the
     /// returned number, after `within` at the latest.
     ///
-    /// No confirmation reaches a detached host, so it asks only itself. The exception is a wait for
-    /// its own instances to be routed, including after an undrain. That wait must fail, or a deploy
-    /// would go on to stop the instances that the cluster uses.
+    /// Confirmations cannot reach a detached host, so it normally asks only itself. The exception
+    /// is a wait for its own instances to be routed, including after an undrain. That wait must
+    /// fail; otherwise a deploy would go on to stop the instances that the cluster still uses.
     pub fn start_ack_query(
         &mut self,
         subject: AckSubject,

@@ -112,9 +112,9 @@ impl ClusterMachine {
         })
     }
 
-    /// Requests missing clocks by name while clocks differ. Two hosts that know different clocks
-    /// may derive different times, and reject each other's records. Only clusters that are small
-    /// enough for all clocks to be known do this.
+    /// While clocks disagree, requests the clock of each agent whose clock is unknown. Otherwise
+    /// two hosts that know different clocks may derive different times, and reject each other's
+    /// records. Done only in clusters that are small enough for all clocks to be kept.
     pub(super) fn request_clocks(&mut self, now: Now) {
         let members = &self.replica.snapshot().members;
         if members.size() > cluster_time::CLOCKS_MAX || !self.clock.is_disputed() {

@@ -19,8 +19,8 @@ impl ClusterMachine {
         self.replica.clear_departed();
     }
 
-    /// Immediately requests a returning member's records, if the stored ones may still list a
-    /// former primary as healthy.
+    /// Immediately requests a returning member's records if it had a primary instance (of a
+    /// primary/standby service), since the stored records may still list that instance as healthy.
     pub(super) fn verify_primaries(&mut self, name: &str, now: Now) {
         let host = self.snapshot().hosts.get(name);
         let has_primary =
@@ -30,7 +30,7 @@ impl ClusterMachine {
         }
     }
 
-    /// Ends the wait for a silent host.
+    /// Ends the grace period of a dead host that might only have been cut off.
     pub(crate) fn end_silence(&mut self, name: &str) {
         self.replica.end_silence(name);
     }

@@ -1,6 +1,6 @@
 //! Cluster state machine of an agent: the replica, its exchanges with peers, and their log lines.
-//! Pure but for the log: events and time go in, actions come out. The task around it is
-//! [`crate::writer`]; the simulator runs it, too.
+//! Pure except for logging: events and time go in, actions come out. [`crate::writer`] drives it in
+//! the agent, and the simulator drives it too.
 //!
 //! The caller reads this host's own clocks. The state machine derives the cluster's time from them,
 //! and applies corrections of that time before the replica sees an input.
@@ -125,7 +125,7 @@ pub enum Action {
 pub struct Counters {
     /// Records received from peers, by gossip or exchange.
     pub records_received: AtomicU64,
-    /// Records and documents that could not be decoded.
+    /// Records and state payloads that could not be decoded.
     pub records_undecodable: AtomicU64,
     /// Records rejected for their timestamp, or for the limit of their host.
     pub records_rejected: AtomicU64,
@@ -599,8 +599,8 @@ impl ClusterMachine {
             }
         }
         for (host, records) in unconfirmed {
-            // The exchange brings the records of instances that exist. The host writes new
-            // tombstones for the others, as the sender of the records may have missed the first
+            // Sync with that host to get the records of its existing instances. For the others it
+            // writes new tombstones, as the peer that sent the records may have missed the first
             // ones.
             if self.is_agent(&host) && self.sync_scheduler.enqueue(&host, now.monotonic) {
                 self.send_records(&host, &records);

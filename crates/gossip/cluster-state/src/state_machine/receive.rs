@@ -222,7 +222,8 @@ impl ClusterMachine {
     fn record_comparison(&mut self, message: &Message) {
         if let Message::Same { members } | Message::Digest { members, .. } = message {
             self.new_member_sync.exchange_completed();
-            // The second half of an exchange must not cancel the requests that the first half made.
+            // The follow-up exchange of member tables (`NotCompared`) must not cancel the syncs
+            // that the first exchange requested.
             if *members != TableComparison::NotCompared {
                 self.sync_scheduler.exchange_completed();
             }
@@ -247,8 +248,8 @@ impl ClusterMachine {
         let ours = self.replica.snapshot();
         let differing = ours.digest.differences(&digest);
         let many_differ = differing.len() > anti_entropy::NORMAL_DIFFERENCES_MAX;
-        // If the peer keeps more records of an overloaded host than this one does, no exchange can
-        // remove the difference.
+        // If the peer keeps more records of a host over its instance limit than this host does, no
+        // exchange can remove the difference.
         let is_lasting = self.replica.overloaded().any(|(_, load)| load.is_full());
         if many_differ && !is_lasting {
             // The peer may have missed many records, too.

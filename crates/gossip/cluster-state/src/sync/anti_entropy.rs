@@ -8,14 +8,14 @@
 //!    or  digest    a hash for each of 1,024 buckets
 //! A → B  offer     the differing buckets, and A's live records in them
 //! B → A  answer    B's records in those buckets that A lacks or has in an older version
-//! A → B  answer    A's newer versions of those records
+//! A → B  answer    A's newer versions of those records, if it has any
 //! ```
 //!
-//! If many buckets differ, as for a joining agent or after a partition, they contain nearly all
-//! records. Then the agents compare hosts first:
+//! If more than 8 buckets differ, as for a joining agent or after a partition, they contain nearly
+//! all records. Then A responds to the digest with per-host hashes instead of an offer:
 //!
 //! ```text
-//! A → B  outline   a hash of A's records for each host, dead or alive
+//! A → B  outline   for each host, dead or alive, a hash of A's records of it
 //! B → A  want      the hosts for which A has other or more records
 //!        answer    B's live records of hosts for which B has other or more records
 //! A → B  answer    the records that B wants and, as above, A's newer versions of B's records
@@ -26,20 +26,21 @@
 //! deleted records. Each step is an ordinary merge: lost, duplicated or late messages do no harm,
 //! and the next exchange starts afresh.
 //!
-//! If the member tables are equal too, neither side sends its table. If they differ, the reply
-//! reports it, and A starts one full exchange, which carries both tables and does not compare them.
+//! If the member tables are equal, neither side sends its table. If they differ, B's reply says so.
+//! A then starts one full exchange, which carries both tables and does not compare them.
 //!
 //! Each message starts with the sender's name and its uncorrected wall clock, so that both sides
 //! learn the offset of their clocks. The transit time is too short to matter.
 //!
 //! An agent that joins by address does not know whether the peer is an agent or a Go Sidecar. It
-//! sends its whole state as JSON, as in every exchange with a Go Sidecar, and adds a root in a
-//! field that Go Sidecar ignores. An agent replies to the root, so that seeds need not send their
-//! whole catalog to every starting agent.
+//! sends a *hello*: a JSON state in Go Sidecar's format with only its own records, plus a root in a
+//! field that Go Sidecar ignores. [`reply`] responds to that root with `same` or `digest`. However,
+//! the agent's gossip delegate does not pass JSON to [`reply`]: it responds with the whole catalog,
+//! and the joining agent then compares digests in an extra exchange.
 //!
-//! Above 64 members, a joining agent that lacks many records requests them from a random member,
-//! not from its seed. More than 64 changes of one exchange are not gossiped again, as other members
-//! have them.
+//! In a cluster of more than 64 members, a joining agent that gets a digest with many differences
+//! requests the records from a random member, not from its seed. If one message brings more than 64
+//! changes, they are not gossiped on, as other members already have them.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -74,7 +75,7 @@ const QUERY_ANSWER: u8 = b'!';
 /// Up to this many differing buckets are normal: records change all the time.
 pub const NORMAL_DIFFERENCES_MAX: usize = 8;
 
-/// Precedes the root in a JSON state.
+/// Start of the JSON field in a hello that holds the Base64-encoded root message.
 const HELLO_ROOT_FIELD: &str = ",\"Exchange\":\"";
 
 /// Maximum number of hosts in a per-host digest message, so that it takes half the maximum size of
@@ -100,9 +101,9 @@ pub struct MessageHeader {
 /// Result of comparing two member tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TableComparison {
-    /// The tables are equal.
+    /// The member tables are equal.
     Same = 0,
-    /// The tables differ.
+    /// The member tables differ.
     Differ = 1,
     /// Not compared, as both sides send their tables and merge them.
     NotCompared = 2,
@@ -289,7 +290,8 @@ impl Message {
 
     /// Decodes a message. The records in it are decoded later.
     ///
-    /// # Errors The message is truncated, too long, or of an unknown kind.
+    /// # Errors
+    /// The message is truncated, too long, or of an unknown kind.
     pub fn decode(bytes: &Bytes) -> Result<(MessageHeader, Self), MessageDecodeError> {
         let [MAGIC, kind, ..] = **bytes else {
             return Err(MessageDecodeError::Head);
@@ -470,10 +472,10 @@ pub fn opening_message(ours: &Snapshot, clock: Timestamp, members: Option<u64>) 
     Message::Root { records, members }.encode(&MessageHeader::from_snapshot(ours, clock))
 }
 
-/// Opening message to a peer of unknown kind. It contains only this host's own records: right after
-/// a move to another cluster, the published catalog may still have those of the old one. An agent
-/// receives the rest from the writer in the same exchange; a Go Sidecar gets it with the first
-/// state exchange after it has become a member.
+/// Builds the opening message to a peer that may be an agent or a Go Sidecar. It contains only this
+/// host's own records, because right after a move to another cluster the published catalog may
+/// still have the old cluster's records. An agent receives the other records when digests are
+/// compared. A Go Sidecar gets them in the first state exchange after it has become a member.
 pub fn hello_message(ours: &Snapshot, clock: Timestamp) -> Bytes {
     let mut own = Snapshot::empty(&ours.hostname, &ours.cluster_name);
     if let Some((name, host)) = ours.hosts.get_key_value(&ours.hostname) {
@@ -515,8 +517,8 @@ pub fn reply(ours: &Snapshot, theirs: &Bytes, clock: Timestamp) -> Bytes {
     respond_to_root(ours, same, TableComparison::NotCompared, clock)
 }
 
-/// Reply when neither side sends its member table; `None` if `theirs` is not such an opening.
-/// `members` is the digest of this host's table.
+/// Builds the reply to an opening message that has a hash of the member table instead of the table;
+/// `None` if `theirs` is not such a message. `members` is the hash of this host's member table.
 pub fn brief_reply(
     ours: &Snapshot,
     theirs: &Bytes,

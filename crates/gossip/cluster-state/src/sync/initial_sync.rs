@@ -8,9 +8,10 @@ use std::{
 
 use catalog::{Buckets, Digest, Service, Snapshot, Timestamp, bucket_of};
 
-/// Timeout for the records after the join.
+/// How long to wait for the cluster's records after the first join.
 const RECORDS_TIMEOUT: Duration = Duration::from_secs(2);
-/// One bucket in this many may differ at the end: records of a large cluster change all the time.
+/// The sync counts as complete if at most one in this many of the initially differing digest
+/// buckets still differs: the records of a large cluster change all the time.
 const BUCKETS_PER_TOLERATED_DIFFERENCE: usize = 64;
 /// If more buckets than this differ, they are not searched for records that have changed meanwhile.
 const COMPARED_MAX: usize = 64;

@@ -1,15 +1,17 @@
 //! Scheduler for state exchanges with new members. Pure: members and time go in, an address comes
 //! out.
 //!
-//! A host that joins through an agent exchanges states with it as part of the join. A host that
-//! joins through other software, for example Serf, which neither accepts nor relays records, learns
-//! of the agents by name alone. The same applies to all members when two halves of a cluster
-//! reconnect. The records would arrive with the next periodic exchange, up to twenty seconds later,
-//! or with their refresh. Therefore this host starts an exchange with one of the new members, about
-//! half a second later, unless it receives a state before.
+//! A host that joins through an agent exchanges records with it as part of the join. A host that
+//! joins through other software, such as Serf, learns only the names of the agents, not their
+//! records. The same happens to all members when two halves of a cluster reconnect.
 //!
-//! The probability of an exchange falls with the share of new members: a new member of a large
-//! cluster always contacts one of the others, and few of them contact it.
+//! The records would only arrive with the next periodic exchange, up to twenty seconds later, or
+//! when they are refreshed. To get them sooner, this host starts an exchange with one of the new
+//! members after about half a second, unless it has received a state by then.
+//!
+//! The smaller the share of new members, the less likely this host is to start an exchange. A host
+//! that joins a large cluster sees all members as new, so it always contacts one of them; only a
+//! few of them contact it.
 
 use std::{
     collections::BTreeMap,

@@ -1,13 +1,13 @@
-//! Scheduler for extra state exchanges, when this host has noticed that it lacks records: a status
-//! update without its record, many differing buckets, an impossible timestamp, a long suspend.
-//! Pure.
+//! Schedules extra state exchanges when this host notices that it lacks records. The signs are a
+//! status update for an unknown record, many differing digest buckets, an impossible timestamp, or
+//! a long suspend. Pure.
 //!
 //! Regardless of the messages from peers, this host starts at most one such exchange per second,
 //! and one with the same peer in ten seconds.
 //!
 //! An exchange that finds more than 8 differing buckets is followed by another one a second later.
-//! The same applies after eight members have joined, until both sides know the same members: a
-//! cluster that starts at once agrees within seconds.
+//! After eight members have joined, exchanges are likewise repeated until both sides know the same
+//! members. This way, a cluster whose hosts all start at once converges within seconds.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

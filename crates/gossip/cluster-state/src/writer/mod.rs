@@ -48,7 +48,7 @@ pub enum WriterCommand {
     Ping(oneshot::Sender<()>),
     /// Merge these departed hosts, and remove those that have expired.
     MergeDeparted(Vec<DepartedHost>),
-    /// Stop waiting for this silent host.
+    /// End the grace period of this dead host, which might only have been cut off.
     EndSilence(Arc<str>),
     /// This host has moved to another cluster.
     ClusterChanged,
@@ -95,7 +95,8 @@ pub struct HostDrainRequest {
     pub reply_tx: oneshot::Sender<StoredDrains>,
 }
 
-/// A command for the hold of a service.
+/// A request to start, renew or end a hold, which keeps traffic away from a service's new instances
+/// during a deploy.
 #[derive(Debug)]
 pub struct HoldRequest {
     /// Name of the service.
@@ -452,7 +453,8 @@ impl CatalogWriter {
         let mut awaited = replica.pending_steps();
         if replica.has_joined() && !self.gate.is_open {
             awaited.extend(readiness::pending_homes(&host, catalog));
-            // While the discovery source itself is pending, its name is more informative.
+            // Report the wait for published ports only if no discovery source is pending: the
+            // source's name is more informative.
             if host.awaits_published && awaited.is_empty() {
                 awaited.push(readiness::PUBLISHED);
             }

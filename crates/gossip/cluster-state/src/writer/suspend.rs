@@ -1,6 +1,6 @@
 //! Detects system suspends: the total time that this machine has been suspended, and whether the
 //! writer has noticed. `Instant` stops while a machine is suspended; this module reads a clock that
-//! does not. `state_machine` decides on the consequences.
+//! does not. The `state_machine` module decides what to do after a suspend.
 //!
 //! Tombstones are kept for 3 h. A host that slept for more than an hour could revive deleted
 //! records, so it drops all records of other hosts and requests them from a member. Until the
