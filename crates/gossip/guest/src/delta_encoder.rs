@@ -1,5 +1,5 @@
-//! Computes the updates for one guest: the differences between its state and the member's, limited
-//! to its invitation. Pure.
+//! Computes the updates that a member sends to one guest: what has changed since the last update,
+//! limited to the services that the guest's invitation allows. Pure.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -53,7 +53,7 @@ impl DeltaEncoder {
         self.has_begun = true;
         self.expelled_count = expelled.len();
         if self.homes != host.homes {
-            // Only services of projects have a home.
+            // Only services of Compose projects have a data home (a host that holds their data).
             let is_allowed = |service: &str| self.welcome.only.allows_name(service, true);
             news.homes = Some(host.homes.filtered(is_allowed));
             self.homes = host.homes.clone();

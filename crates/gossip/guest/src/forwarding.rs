@@ -46,8 +46,8 @@ impl GuestOutputs {
             .iter_mut()
             .filter(|port| port.state == PortState::Served)
         {
-            // A port of a project stays open without an instance: its clients wait through a
-            // deploy, as those of a stand-in do.
+            // A project's port stays open while it has no instance, so that its clients wait
+            // through a deploy instead of being refused.
             let key = (port.protocol(), port.port.unwrap_or_default());
             let same = services
                 .iter()
@@ -119,7 +119,7 @@ fn ports_and_routes<'a>(
 }
 
 /// Drops routes that would forward a port to itself. That happens if this host's proxy already
-/// serves it at the same address, as a proxy without its bind address does.
+/// listens on the same address and port, as it does when it lacks its usual bind address.
 fn remove_loops(routes: &mut Routes) {
     for by_port in [&mut routes.by_port, &mut routes.udp] {
         for (port, route) in &by_port.clone() {

@@ -1,11 +1,13 @@
 //! Guests: machines such as laptops that use services, without being members. A guest opens all its
 //! connections itself.
 //!
-//! It holds a connection to one member, which sends the records that its invitation allows, and
-//! then their changes. From these it derives routes as an agent does, with a tunnel for every
-//! instance: to the instance's host if the guest reaches that, and otherwise to the member, whose
-//! proxy forwards it. The members enforce the invitation in both: `keys::guest_connection` for the
-//! connection, and the proxy for tunnels.
+//! A guest keeps a connection to one member. The member sends the service records that the guest's
+//! invitation allows, and then their changes. The guest derives routes from them as an agent does.
+//!
+//! The guest reaches every instance through a tunnel. The tunnel goes to the instance's host if the
+//! guest can connect to it. Otherwise it goes to the member, whose proxy forwards the traffic.
+//! Members enforce the invitation on both paths: `keys::guest_connection` checks the connection,
+//! and the proxy checks the tunnels.
 //!
 //! | module | side | job |
 //! |---|---|---|

@@ -47,7 +47,8 @@ pub(crate) struct Update {
     /// Keys of all expelled hosts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) expelled: Option<BTreeSet<Fingerprint>>,
-    /// All homes of the services that the guest may use.
+    /// The data homes (the hosts that hold a service's data) of all services that the guest may
+    /// use.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) homes: Option<Homes>,
     /// If set, the member is closing the connection for this reason.

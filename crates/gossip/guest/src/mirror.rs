@@ -75,7 +75,8 @@ impl ClusterMirror {
         }
         // Merge rather than replace: a new member may have missed an expulsion.
         self.expelled.extend(news.expelled.into_iter().flatten());
-        // Merge the homes too, as a new member may have missed a move.
+        // Merge the data homes too: a newly connected member may not know yet that a service's data
+        // has moved.
         if let Some(homes) = &news.homes {
             Arc::make_mut(&mut self.homes).merge(homes);
         }

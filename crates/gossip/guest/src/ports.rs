@@ -1,4 +1,4 @@
-//! The local ports of a guest: which port of which service each leads to, and its route. Pure.
+//! Assigns a guest's local ports to ports of services, and builds the route for each. Pure.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -14,7 +14,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sys::text::{format_list, suggest::similar};
 
-/// Ports below this one need a privilege on most systems.
+/// Lowest port that can be bound without privileges on most systems.
 const UNPRIVILEGED_MIN: u16 = 1024;
 
 /// An argument of `sidecar connect`: `[LOCAL:]SERVICE[:PORT]`.
@@ -73,15 +73,15 @@ impl FromStr for PortForward {
 pub struct GuestPort {
     /// Name of the service.
     pub service: String,
-    /// Its service port, or its port in a project; null if it is unknown.
+    /// The service port, or the port's number within a Compose project; null if unknown.
     pub port: Option<u16>,
     /// Whether it is a UDP port.
     pub udp: bool,
-    /// Port at 127.0.0.1; null if there is none.
+    /// Local port on 127.0.0.1; null if there is none.
     pub local_port: Option<u16>,
-    /// Its state.
+    /// Whether the port is served, or why not.
     pub state: PortState,
-    /// Further facts about that state.
+    /// Details of the state, as text.
     pub detail: String,
 }
 
@@ -91,7 +91,7 @@ pub struct GuestPort {
 pub enum PortState {
     /// Clients reach an instance.
     Served,
-    /// The command line does not ask for it.
+    /// The command line does not request this port.
     Unasked,
     /// The service has no healthy instance.
     Down,
@@ -101,7 +101,7 @@ pub enum PortState {
     Forbidden,
     /// The service has several ports, and the command line gives them one local port.
     Ambiguous,
-    /// Another program or service has the local port.
+    /// Another process or service is using the local port.
     Taken,
     /// The local port cannot be opened for another reason.
     Closed,
@@ -284,7 +284,8 @@ impl<'a> LocalPorts<'a> {
                 PortState::Forbidden,
                 with_suggestions(&only.to_string(), &forward.service, offers),
             ),
-            // The member would not reveal a service with this name outside the project.
+            // The invitation does not cover this name, so the member would not reveal such a
+            // service even if it exists.
             (0, None) if !only.includes_name(&forward.service) => (
                 PortState::Missing,
                 with_suggestions(

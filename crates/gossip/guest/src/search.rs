@@ -193,7 +193,7 @@ fn address_of(socket: SocketAddr) -> Address {
 
 fn no_member_problem(errors: &BTreeMap<String, ConnectError>) -> Problem {
     let causes = errors.iter().map(|(address, error)| match error {
-        // All three causes look the same: the connection is closed without a response.
+        // The three causes named below look the same: the connection is closed without a response.
         ConnectError::Failed(error) if is_closed(error) => {
             format!(
                 "{address} closed the connection: its agent is down, is older than 0.4.0, \

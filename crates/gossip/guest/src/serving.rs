@@ -24,13 +24,13 @@ use crate::{
 /// Status of a guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct GuestStatus {
-    /// The member that it follows; null while it looks for one.
+    /// The member that the guest is connected to; null while it looks for one.
     pub member: Option<String>,
-    /// End of its invitation.
+    /// When the guest's invitation expires.
     pub until: Timestamp,
-    /// Services and projects of its invitation; empty for all.
+    /// Services and projects that the invitation allows; empty for all.
     pub only: Vec<String>,
-    /// The ports that its command line names, or else all that it sees.
+    /// The ports named on the guest's command line, or else all ports that it can see.
     pub ports: Vec<GuestPort>,
 }
 
@@ -189,8 +189,9 @@ impl GuestPublisher {
             let Some(service) = difference.after else {
                 continue;
             };
-            // Treat every change as derived: the member does not say which ones are, and a derived
-            // change's record timestamp would be the wrong time.
+            // Mark every change as derived (caused by a host's death or return), so that it is not
+            // dated by its record's timestamp. The member does not say which changes are derived,
+            // and for those the timestamp would be wrong.
             let (before, now) = (
                 difference.before.map(AsRef::as_ref),
                 std::time::SystemTime::now(),
