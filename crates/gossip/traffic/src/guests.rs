@@ -1,5 +1,5 @@
-//! Calls of guests. A guest reports them to its member, which records them beside those of its own
-//! host.
+//! Calls made by guests (machines that use services without being cluster members). A guest reports
+//! its calls to the member that it is connected to, which records them with those of its own host.
 //!
 //! Only the call counts are used. Latencies and errors would mostly describe the guest's network,
 //! and alarm the operators of a service that works.

@@ -176,8 +176,8 @@ impl TrafficHistory {
     }
 }
 
-/// Returns the steps of the curve that a slice overlaps, each with the rate that one of its calls
-/// adds there.
+/// Returns the steps of the rate curve that a time slice overlaps. Each comes with the calls per
+/// second that one call in the slice adds to that step.
 fn steps(age: Duration, length: Duration) -> impl Iterator<Item = (usize, f32)> {
     let ages = (0..).map(|number| CURVE_STEP * number);
     let steps = (0..CURVE_STEPS).rev().zip(ages);

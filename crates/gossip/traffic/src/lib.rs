@@ -5,15 +5,20 @@
 //! an agent that is asked for a summary asks all others at their gossip ports, since their APIs may
 //! be closed to it. Times are relative to the response, so the hosts' clocks need not agree.
 //!
-//! - `recorder`: the task that reads the data planes and names the callers
-//! - `table`: calls by service and caller; `hour`: tables of the last hour; `report`: the response
-//!   of one host
-//! - `totals`: sums since the start, for metrics; `guests`: calls that guests report
-//! - `collect`: asks all agents; `follow_up`: asks some again for instances; `summary`: adds up
-//!   their responses
+//! Modules:
 //!
-//! Beyond 4,096 active pairs of client and port (8,192 in the kernel), further callers count as
-//! their host.
+//! - `recorder`: the task that samples the proxies' counters and names the callers
+//! - `table`: calls by service and caller
+//! - `hour`: the tables of the last hour
+//! - `report`: one host's response to a traffic query
+//! - `totals`: sums since the start, for metrics
+//! - `guests`: calls that guests (machines that use services without being members) report
+//! - `collect`: queries all agents
+//! - `follow_up`: queries some agents again for per-instance stats
+//! - `summary`: adds up the agents' responses
+//!
+//! Up to 4,096 active pairs of client and port are tracked (8,192 in the kernel). Calls of further
+//! clients are attributed to their host.
 
 mod collect;
 mod follow_up;

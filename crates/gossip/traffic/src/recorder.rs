@@ -207,8 +207,8 @@ impl Recorder {
         tokio::select! {
             () = sleep_until(began + interval) => {}
             () = question => {}
-            // The proxy learns of this change only when it is sampled. `false` means that discovery
-            // has stopped.
+            // Sample now: the proxy learns of a change in the host-network containers only when it
+            // is sampled. `false` means that discovery has stopped.
             true = host_network_changed => {}
         }
     }

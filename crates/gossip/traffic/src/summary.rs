@@ -20,40 +20,44 @@ use crate::{
 const FAILING_SHARE: f64 = 0.05;
 const FAILING_ERRORS: u64 = 3;
 
-/// Calls to the services over all hosts. A call is a request, a connection in mode tcp, or a UDP session.
+/// Calls to the services, summed over all hosts. A call is a request, a connection in `tcp` mode,
+/// or a UDP session.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct TrafficSummary {
     /// Time of the summary.
     pub at: Timestamp,
-    /// Time that it covers.
+    /// Length of the time window that the summary covers.
     pub window_seconds: u64,
-    /// Time for which the agent repeats it. It grows with the cluster.
+    /// How long the agent serves this summary before it computes a new one. Grows with the
+    /// cluster's size.
     pub refresh_ms: u64,
-    /// Length of one step of the curves.
+    /// Length of one step of each service's `curve`.
     pub curve_step_seconds: u64,
     /// All hosts, by name.
     pub hosts: Vec<TrafficHost>,
-    /// Services with open connections, or with calls in the window or in the last ten minutes, by name.
+    /// Services with open connections, or with calls in the window or in the last ten minutes,
+    /// sorted by name.
     pub services: Vec<ServiceTraffic>,
 }
 
-/// Contribution of a host: the calls of its clients.
+/// A host's contribution to the summary, which is the calls made by its clients.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct TrafficHost {
-    /// Its name.
+    /// Name of the host.
     pub name: String,
-    /// Time that its figures cover: about the window, or less after a start of its agent.
+    /// Time that the host's stats cover: about the window, or less if its agent has just started.
     pub seconds: f64,
-    /// Reason why it contributes nothing; otherwise null.
+    /// Why the host contributed no stats; otherwise null.
     pub missing: Option<String>,
-    /// Reason why one of its data planes cannot be read; otherwise null.
+    /// Why one of the host's data planes cannot be read; otherwise null.
     pub trouble: Option<String>,
-    /// Whether it has requests whose times are unknown.
+    /// Whether the host has requests whose latency is unknown.
     pub lacks_latency: bool,
-    /// Whether it has calls whose callers are unknown.
+    /// Whether the host has calls whose callers are unknown.
     pub lacks_callers: bool,
-    /// Names of the guests that are connected to it now; missing if there are none, and for agents before 0.5.0.
+    /// Names of the guests that are connected to the host now; missing if there are none, and for
+    /// agents before 0.5.0.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub guests: Vec<String>,
 }
@@ -62,54 +66,60 @@ pub struct TrafficHost {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ServiceTraffic {
-    /// Its name.
+    /// Name of the service.
     pub name: String,
-    /// Kind of its calls.
+    /// Whether the service's calls are requests or connections.
     pub unit: Unit,
     /// Number of calls.
     pub total: u64,
     /// Calls per second.
     pub per_second: f64,
-    /// Calls that failed: with a status from 500 or a gRPC error, given up by the client, cut off, or refused.
+    /// Calls that failed: with an HTTP status of 500 or above or a gRPC error, abandoned by the
+    /// client, cut off, or refused.
     pub errors: u64,
-    /// Their share of the calls, from 0 to 1; null without calls whose errors a data plane can see.
+    /// Share of the calls that failed, from 0 to 1; null if there are no calls whose errors a data
+    /// plane can see.
     pub error_share: Option<f64>,
-    /// Whether its calls fail: at least 5 % of them, and at least 3.
+    /// Whether at least 5 % of the calls, and at least 3, have failed.
     pub failing: bool,
-    /// True if its `condition` is `down`, or if it has no instance left and its calls fail; otherwise missing.
+    /// True if the service's `condition` is `down`, or if it has no instance left and its calls
+    /// fail; otherwise missing.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub down: bool,
     /// Errors that a data plane cannot see. Each phrase completes "Errors of this service do not include …".
     pub unseen_errors: Vec<String>,
-    /// Requests that are without a response now, and have been for over a second. The percentiles include their time so far.
+    /// Requests that have been waiting for a response for over a second. The percentiles include
+    /// their time so far.
     pub waiting: u64,
     /// Connections that are open now.
     pub open: u64,
-    /// Median time until the head of a response, within 4.5 %; null if unknown.
+    /// Median time until the response headers, accurate to 4.5 %; null if unknown.
     pub p50_ms: Option<f64>,
-    /// The same for the 99th percentile.
+    /// 99th percentile of the time until the response headers; null if unknown.
     pub p99_ms: Option<f64>,
-    /// Share of the calls whose times are known.
+    /// Share of the calls whose latency is known.
     pub timed_share: f64,
     /// Calls per second in the last ten minutes, the oldest first.
     pub curve: Vec<f64>,
-    /// Its callers, the busiest first.
+    /// Callers of the service, the busiest first.
     pub callers: Vec<CallerTraffic>,
-    /// Its instances with calls, by host and ID. Empty unless the service has errors, or the question names it.
+    /// Instances that had calls, sorted by host and ID. Empty unless the service has errors, or the
+    /// request names it.
     pub instances: Vec<InstanceTraffic>,
-    /// The sums of these by version.
+    /// The stats of `instances`, summed by version.
     pub versions: Vec<VersionTraffic>,
 }
 
-/// Calls that ended at one instance: those that it answered, or failed as the last one tried.
+/// Calls that ended at one instance: those that it responded to, and failed calls for which it was
+/// the last instance tried.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct InstanceTraffic {
-    /// Its host.
+    /// Host of the instance.
     pub host: String,
-    /// Its ID.
+    /// ID of the instance.
     pub id: String,
-    /// Tag of its image; empty if there is none.
+    /// Tag of the instance's image; empty if there is none.
     pub version: String,
     /// Number of calls.
     pub total: u64,
@@ -117,15 +127,15 @@ pub struct InstanceTraffic {
     pub per_second: f64,
     /// Calls that failed.
     pub errors: u64,
-    /// Their share, from 0 to 1; null if unknown.
+    /// Share of the calls that failed, from 0 to 1; null if unknown.
     pub error_share: Option<f64>,
-    /// Requests that it has not answered for over a second.
+    /// Requests that have been waiting for the instance's response for over a second.
     pub waiting: u64,
-    /// Median time until the head of a response; null if unknown.
+    /// Median time until the response headers; null if unknown.
     pub p50_ms: Option<f64>,
-    /// The same for the 99th percentile.
+    /// 99th percentile of the time until the response headers; null if unknown.
     pub p99_ms: Option<f64>,
-    /// Whether the calls fail, by the rule for services.
+    /// Whether at least 5 % of the calls, and at least 3, have failed.
     pub failing: bool,
 }
 
@@ -133,7 +143,7 @@ pub struct InstanceTraffic {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct VersionTraffic {
-    /// Tag of their image; empty if there is none.
+    /// Image tag of the instances; empty if there is none.
     pub version: String,
     /// Number of calls.
     pub total: u64,
@@ -141,13 +151,13 @@ pub struct VersionTraffic {
     pub per_second: f64,
     /// Calls that failed.
     pub errors: u64,
-    /// Their share, from 0 to 1; null if unknown.
+    /// Share of the calls that failed, from 0 to 1; null if unknown.
     pub error_share: Option<f64>,
-    /// Median time until the head of a response; null if unknown.
+    /// Median time until the response headers; null if unknown.
     pub p50_ms: Option<f64>,
-    /// The same for the 99th percentile.
+    /// 99th percentile of the time until the response headers; null if unknown.
     pub p99_ms: Option<f64>,
-    /// Whether the calls fail, by the rule for services.
+    /// Whether at least 5 % of the calls, and at least 3, have failed.
     pub failing: bool,
 }
 
@@ -157,7 +167,7 @@ pub struct VersionTraffic {
 pub struct CallerTraffic {
     /// Kind of the caller.
     pub kind: CallerKind,
-    /// Name of its service or host.
+    /// Name of the calling service or host.
     pub name: String,
     /// True for a host that is a guest; otherwise missing.
     #[serde(skip_serializing_if = "std::ops::Not::not")]

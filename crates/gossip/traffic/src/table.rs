@@ -93,7 +93,7 @@ pub(crate) struct CallerRow {
 pub enum CallerKind {
     /// The containers of a service, on any host.
     Service,
-    /// The programs of a host that are in no known container.
+    /// The processes of a host that are in no known container.
     Host,
     /// Any client of a host whose data plane does not tell them apart.
     #[default]

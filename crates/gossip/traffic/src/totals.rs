@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 use proxy::calls::Calls;
 use routes::Routes;
 
-/// Maximum number of services.
+/// Maximum number of services for which totals are kept.
 const SERVICES_MAX: usize = 10_000;
 
 /// Counts of one service.
