@@ -8,10 +8,11 @@ use serde::{Deserialize, Serialize};
 /// Maximum length of the details of a failed check, in bytes.
 const REASON_BYTES_MAX: usize = 300;
 
-/// An event.
+/// A change of an instance or a host, as one agent observed it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Event {
-    /// Time of the event: the stamp of the record, or the time at which this agent noticed a lost member.
+    /// Time of the event: the record's timestamp, or the time at which this agent noticed a lost
+    /// member.
     pub at: Timestamp,
     /// The host that the event is about.
     pub host: String,
@@ -29,17 +30,17 @@ pub struct Event {
 pub enum Incident {
     /// An instance has changed, or is new.
     Instance {
-        /// Name of its service.
+        /// Name of the instance's service.
         service: String,
         /// ID of the instance.
         id: String,
-        /// Version, from its image.
+        /// Version of the instance, from its image tag.
         version: String,
         /// Status before; `Unknown` for a new instance.
         previous: Status,
         /// Status after the change.
         status: Status,
-        /// Evidence of the failed check; known to the host of the instance.
+        /// Details of the failed health check; known only to the instance's host.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reason: Option<String>,
         /// Ports that have moved to another address.
@@ -48,10 +49,11 @@ pub enum Incident {
     },
     /// A host has joined the cluster or is gone.
     Host {
-        /// Its state now.
+        /// The host's new state.
         state: HostState,
     },
-    /// A host has made an invitation, has used one, or was expelled. The roster has these events, so no journal has them.
+    /// A host has created an invitation, has used one, or was expelled. These events come from the
+    /// roster of admitted hosts, not from an agent's recorded history.
     Roster {
         /// The action.
         action: RosterAction,
@@ -60,16 +62,17 @@ pub enum Incident {
         /// Keys of the admitted or expelled host.
         fingerprints: Vec<String>,
     },
-    /// The host has become the home of a service; without a host, the home was forgotten. The table of homes has these events.
+    /// The host has become the home of a service (the host that holds its data); without a host,
+    /// the home was forgotten. These events come from the homes table.
     Home {
         /// `PROJECT/SERVICE`.
         service: String,
-        /// Who has decided so, and why.
+        /// Who made the decision, and why.
         reason: String,
     },
 }
 
-/// Change of the hosts that may have the gossip key.
+/// A change to which hosts and guests are admitted to the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum RosterAction {
@@ -81,7 +84,7 @@ pub enum RosterAction {
     Expelled,
     /// The guest of this name was invited.
     GuestInvited,
-    /// It was expelled, or its inviter was.
+    /// The guest was expelled, or the host that invited it was.
     GuestExpelled,
 }
 
@@ -89,11 +92,11 @@ pub enum RosterAction {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum HostState {
-    /// It has joined.
+    /// The host has joined.
     Alive,
-    /// It has left without notice.
+    /// The host stopped responding without announcing that it leaves.
     Dead,
-    /// It has announced that it leaves.
+    /// The host has announced that it leaves.
     Left,
 }
 

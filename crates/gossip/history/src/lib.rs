@@ -1,15 +1,18 @@
 //! History of the cluster: status changes of instances with the evidence of failed checks, and
 //! members that joined or were lost, for the last 24 hours.
 //!
-//! Every agent records all events that it observes, with the time until it knew them. So the
-//! history of a host outlives the host, and the responses of all agents together show how long a
-//! change took to reach everybody.
+//! Every agent records all events that it observes, each with the delay until the agent learned of
+//! it. The history of a host therefore outlives the host. Together, the agents' histories show how
+//! long a change took to reach all of them.
+//!
+//! Modules:
 //!
 //! - `event`: an event, which is also the format of the file and of responses to peers
 //! - `store`: the journal of recorded events, bounded in number and age
 //! - `file`: the journal on disk
-//! - `recorder`: the task that records and writes
-//! - `collect`: asks all agents; `merge`: combines their responses
+//! - `recorder`: the task that records events and writes the file
+//! - `collect`: queries all agents
+//! - `merge`: combines the agents' responses
 
 pub mod collect;
 mod event;

@@ -22,7 +22,7 @@ const SAME_HOST_EVENT_WINDOW: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename = "HistoryEvent")]
 pub struct ClusterEvent {
-    /// The event, with the evidence of its host.
+    /// The event, with the details of a failed health check from the instance's host.
     #[serde(flatten)]
     pub event: Event,
     /// Time until all agents knew it; `None` if no agent has observed it.
@@ -34,9 +34,9 @@ pub struct ClusterEvent {
 pub struct Reached {
     /// Number of agents that have observed the event.
     pub hosts: usize,
-    /// The last one.
+    /// The last agent to observe the event.
     pub last: String,
-    /// Its delay, in microseconds.
+    /// Time until the last agent observed the event, in microseconds.
     pub delay_us: u64,
 }
 
@@ -88,8 +88,8 @@ pub fn merge(
     }
     let mut events: Vec<ClusterEvent> = merged.into_values().collect();
     if service.is_some() {
-        // Derived events count, too: often the loss of its host is all that has happened to an
-        // instance.
+        // Include instance events that were derived from the loss of a host: often nothing else has
+        // happened to the instance.
         let observed = reports.iter().flat_map(|report| &report.events);
         let instances = observed.filter(|event| event.instance().is_some());
         let hosts: BTreeSet<&str> = instances.map(|event| &*event.host).collect();
@@ -196,7 +196,7 @@ fn identify(event: &Event, losses: &HostChangeTimes) -> Option<(EventKey, Option
             let key = EventKey::Host(event.host.clone(), *state as u8, number);
             Some((key, u64::try_from(event.at.since(*first).as_micros()).ok()))
         }
-        // Home events come from the homes table, so no agent's journal has them.
+        // Events about data homes come from the homes table, so no agent's history has them.
         Incident::Home { .. } => None,
         Incident::Roster { action, .. } => Some((
             EventKey::Roster(event.at, event.host.clone(), *action as u8),

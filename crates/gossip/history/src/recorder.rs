@@ -136,7 +136,8 @@ impl Recorder {
             now(),
         );
         if change.derived {
-            // The record's timestamp is not the time of a derived change.
+            // The change was derived from a host's death or return, so the record's timestamp is
+            // not its time.
             (event.at, event.delay_us) = (now(), None);
         }
         event

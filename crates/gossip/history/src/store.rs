@@ -80,8 +80,8 @@ impl History {
             let recorded =
                 self.find_latest(&service.hostname, &service.id, |status, _| Some(status));
             if recorded != Some(service.status) {
-                // Another agent derives the return of an instance from that of its host; this one
-                // has a new record.
+                // Treat an instance that returns after a tombstone as new: other agents derive its
+                // return from that of its host, whereas this agent sees a new record.
                 let previous = recorded.filter(|status| *status != Status::Tombstone);
                 let event = Event::for_instance(
                     service,
