@@ -11,10 +11,10 @@ use super::simulated_cluster::SimulatedCluster;
 /// Wrong records, summed over all running hosts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Audit {
-    /// Pairs of an instance on a running host and a host that does not list it, or lists it with a
-    /// wrong status.
+    /// Number of (instance, host) pairs in which the instance runs, but the host does not list it
+    /// or lists it with a wrong status.
     pub(super) lost: usize,
-    /// Pairs of an instance that does not run and a host that lists it.
+    /// Number of (instance, host) pairs in which the host lists an instance that does not run.
     pub(super) zombies: usize,
 }
 

@@ -1,10 +1,10 @@
 //! `sidecar simulate`: runs the shipped protocol and catalog code on many hosts in virtual time,
-//! and measures how fast changes spread and the cost.
+//! and measures how fast changes spread and how much traffic that costs.
 //!
 //! | module | content |
 //! | --- | --- |
 //! | `options` | command-line flags |
-//! | `host`, `formation` | hosts with services on a virtual network |
+//! | `host`, `simulated_cluster` | hosts with services on a virtual network |
 //! | `scenario` | scenarios: load and faults over time |
 //! | `watch`, `audit` | measures how changes spread, and checks the records of all hosts |
 //! | `report` | results as data |

@@ -90,16 +90,17 @@ pub struct Phase {
     pub limit_s: f64,
 }
 
-/// Spread of changes to the hosts that must receive them. A pair is one change and one such host.
+/// How changes spread to the hosts that must receive them. Counts are of pairs of one change and
+/// one such host.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Spread {
     /// Number of changes.
     pub changes: usize,
     /// Number of hosts that each change must reach: all but the one that made it.
     pub hosts_to_reach: usize,
-    /// Pairs in which the host received the change within the run.
+    /// Number of (change, host) pairs in which the host received the change within the run.
     pub heard: u64,
-    /// Pairs in which the host did not receive the change.
+    /// Number of (change, host) pairs in which the host did not receive the change.
     pub missing: u64,
     /// Delay from a change to its arrival at a host, in milliseconds, over the pairs with an
     /// arrival; `None` if there are none. All values but the maximum are rounded up by at most

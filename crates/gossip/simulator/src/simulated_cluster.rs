@@ -74,7 +74,7 @@ impl SimulatedCluster {
             faults,
         } = formation;
         let first = hosts - partitioned;
-        // Some states began before the start.
+        // Start in the future, because some host state is dated before the start of the simulation.
         let start = Instant::now() + TIME_BEFORE_START;
         let mut network = Network::with_applications(seed, start);
         network.set_recording(false);
