@@ -163,8 +163,8 @@ impl ReadinessGate {
 pub const ADMISSION: &str = "admission to the cluster";
 
 /// Publishes the pending conditions for `/ready`: the startup steps, the proxy if it has not
-/// applied the newest routes, [`CHANGES`] if the catalog is stale, and [`ADMISSION`] if this host
-/// is excluded from its cluster.
+/// applied the newest routes, [`View::CHANGES`] if the catalog is stale, and [`ADMISSION`] if this
+/// host is excluded from its cluster.
 pub async fn publish(
     mut view_rx: watch::Receiver<Arc<View>>,
     mut following_rx: watch::Receiver<bool>,

@@ -181,8 +181,8 @@ impl ClusterClock {
             .is_some_and(|since| self.steady.last < since + QUORUM_TIMEOUT)
     }
 
-    /// Whether the known clocks disagree so much that one more clock could change the cluster's
-    /// time.
+    /// Whether this host's clock is being corrected, or two peers' clocks differ by at least the
+    /// tolerance. Each further clock may then change the cluster's time.
     pub fn is_disputed(&self) -> bool {
         let clocks = || self.peers.values().map(|sample| sample.zero);
         let spread = clocks().max().zip(clocks().min());
