@@ -35,7 +35,8 @@ pub enum BuiltinPorts {
     /// Only ports that other data planes cannot serve: UDP ports, private ports, and those that
     /// containers on this host publish.
     Fallback,
-    /// No service port. The proxy still serves stand-ins, and tunnels to this host's instances.
+    /// No service port. The proxy still serves stand-ins (placeholder containers that carry a
+    /// service's name), and tunnels to this host's instances.
     None,
 }
 
@@ -62,7 +63,8 @@ impl BuiltinPorts {
 /// Everything needed to start a data plane.
 #[derive(Debug)]
 pub struct Setup<'a> {
-    /// The channel of views that data planes follow, and the registry of their reports.
+    /// The channel that sends route updates to the data planes, and the registry of their status
+    /// reports.
     pub planes: &'a Planes,
     /// Tasks that the agent awaits on shutdown.
     pub tasks: &'a TaskTracker,
@@ -168,7 +170,8 @@ fn start_haproxy(setup: Setup<'_>) {
     ));
 }
 
-/// The xDS server runs beside every kind, so only Envoy's counters are added here.
+/// Registers only Envoy's counters. The xDS server is started elsewhere, as it runs with every kind
+/// of data plane.
 fn start_envoy(setup: Setup<'_>) {
     let counters = Arc::new(setup.envoy_admin);
     setup.planes.reports.register("envoy-admin", Some(counters));

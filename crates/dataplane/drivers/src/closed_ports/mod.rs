@@ -1,10 +1,12 @@
 //! Counts refused connections to service ports that have no instance left. Runs alongside all data
 //! planes.
 //!
-//! The kernel refuses such a connection, so no proxy sees it. A listener would turn the refusal
-//! into a reset, after which fewer clients retry, and an nf_tables rule would outlive a crashed
-//! agent. So while such a port exists, the agent receives a copy of each SYN on a raw socket. A
-//! port is attributed to its last service for as long as the catalog has a record of that service.
+//! The kernel refuses such a connection, so no proxy sees it. To count it, the agent receives a
+//! copy of each SYN packet on a raw socket, which is open only while such a port exists. A port is
+//! attributed to its last service for as long as the catalog has a record of that service.
+//!
+//! A TCP listener is not used, because it would turn the refusal into a reset, after which fewer
+//! clients retry. An nf_tables rule is not used, because it would outlive a crashed agent.
 //!
 //! Detection needs `CAP_NET_RAW` and covers up to 256 ports. It does not work for redirected ports,
 //! or if the bind address is the host's own address.
@@ -36,8 +38,8 @@ use sys::lock;
 /// times the last scan's duration, so scans take at most 2% of the time.
 const SCAN_DELAY_MIN: Duration = Duration::from_millis(10);
 const SCAN_DELAY_FACTOR: u32 = 50;
-/// Maximum number of per-client entries between two readings. Further clients are attributed to
-/// this host.
+/// Maximum number of per-client counters kept until the counts are next read. Connections of
+/// further clients are attributed to this host.
 const CLIENT_ENTRIES_MAX: usize = 4096;
 /// SYNs from one address within this time are attributed to the same container.
 const SAME_CLIENT_WITHIN: Duration = Duration::from_millis(100);
@@ -64,8 +66,8 @@ struct ClosedPort {
     since_routes: u64,
 }
 
-/// Counts the connections that this host refuses at the address `bind`, until the channel of views
-/// closes.
+/// Counts the connections that this host refuses at the service address `bind`. Runs until the
+/// channel of route updates closes.
 pub async fn run(mut planes: Planes, bind: IpAddr) {
     let closed = Arc::new(ClosedPorts::default());
     planes
@@ -152,8 +154,8 @@ fn closed_ports(view: &View, bind: IpAddr) -> BTreeMap<PortKey, ClosedPort> {
     let (mut ports, mut observed) = (BTreeMap::new(), 0);
     for (key, owner) in owners {
         let placement = view.routes.vacant.get(&key);
-        // Skip redirected ports, which are rewritten before the raw socket sees the SYN, and
-        // unserved ports, which belong to a container.
+        // Skip ports that a NAT rule redirects, as it rewrites the SYN before the raw socket sees
+        // it. Also skip ports that sidecar does not serve because a container has them.
         let is_diverted = placement.is_some_and(|placement| {
             matches!(placement.preferred(), Some(Intake::Redirected) | None)
         });

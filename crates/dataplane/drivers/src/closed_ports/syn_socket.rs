@@ -8,8 +8,8 @@ use std::{
 
 use tokio::net::UdpSocket;
 
-/// Maximum number of ports. The filter has two instructions for each, and older kernels allow it
-/// 20 KiB.
+/// Maximum number of watched ports. The BPF socket filter needs two instructions per port, and
+/// older kernels limit a filter to 20 KiB.
 pub(super) const PORTS_MAX: usize = 256;
 /// Bytes of a packet that are received: the longest IPv4 header, and the fixed part of the TCP
 /// header.
@@ -82,8 +82,8 @@ fn requested_port(packet: &[u8], client: IpAddr) -> Option<u16> {
     (segment.get(FLAGS)? & (SYN | ACK) == SYN).then(|| u16::from_be_bytes(*port))
 }
 
-/// Returns a classic BPF program that drops all other packets, most of them after five
-/// instructions.
+/// Returns a classic BPF filter that passes only SYNs to the watched ports. It drops most other
+/// packets within five instructions.
 #[cfg(target_os = "linux")]
 fn filter(bind: IpAddr, ports: &[u16]) -> Vec<socket2::SockFilter> {
     use socket2::SockFilter;

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 
-/// Name of the agent's cluster in the file.
+/// Name of the Envoy cluster, in the bootstrap file, that points to the agent's xDS server.
 const CLUSTER: &str = "sidecar";
 
 /// Parameters of the Envoy bootstrap file.
@@ -16,7 +16,7 @@ const CLUSTER: &str = "sidecar";
 pub struct Bootstrap {
     /// Node ID of the Envoy; for display.
     pub node: String,
-    /// Name of the agents' cluster; for display.
+    /// Name of the sidecar gossip cluster; for display only.
     pub cluster_name: String,
     /// Port of the xDS server.
     pub port: u16,

@@ -1,9 +1,9 @@
 //! Calls that Envoy has counted, by service, from the statistics of its clusters (`/stats` of its
 //! administration interface).
 //!
-//! A cluster counts the responses of Envoy itself as well, and the agent configures no retries.
-//! Envoy measures whole milliseconds until the end of a response, and adds them to its histograms
-//! every 5 s.
+//! An Envoy cluster's counters include the responses that Envoy generates itself. They include no
+//! retries, as the agent configures none. Envoy measures the time to the end of a response in whole
+//! milliseconds, and updates its histograms every 5 s.
 //!
 //! Only the counters of endpoints (`/clusters`) have gRPC statuses and requests without a response:
 //! see [`super::outcomes`].
@@ -63,8 +63,8 @@ struct Bucket {
     count: u64,
 }
 
-/// Returns the admin URL path that requests the statistics. Envoy before 1.27 rejects a request
-/// with `with_buckets`.
+/// Returns the admin URL path that requests the statistics. `with_buckets` also asks for histogram
+/// buckets, which makes Envoy before 1.27 reject the request.
 pub(super) fn stats_path(with_buckets: bool) -> String {
     let buckets = if with_buckets {
         "&histogram_buckets=detailed"
@@ -180,8 +180,8 @@ fn limit_protocol_errors(counters: &mut BTreeMap<(String, Option<Duration>), u64
     counters.extend(limited);
 }
 
-/// Counts the gRPC calls that were cancelled before their response as completed. Nothing else shows
-/// them, and a service that hangs would seem to have no callers.
+/// Adds the gRPC calls that were cancelled before their response to the completed calls. Otherwise
+/// they would not be counted at all, and a hung service would seem to have no callers.
 fn include_cancelled_grpc(counters: &mut BTreeMap<(String, Option<Duration>), u64>) {
     // Counters that add up to all started calls: sent, no healthy endpoint, and connect failed.
     const STARTED_COUNTERS: [&str; 3] = ["rq_total", "cx_none_healthy", "rq_pending_failure_eject"];

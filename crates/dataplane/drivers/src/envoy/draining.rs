@@ -1,5 +1,5 @@
-//! Draining instances. Routes omit them, but Envoy receives them with their status, so that it lets
-//! their connections end instead of treating them as removed. Pure.
+//! Tracks draining instances, which routes omit. Envoy still gets them, marked as draining, so that
+//! it lets their connections finish instead of treating the instances as removed. Pure.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,8 +1,11 @@
-//! Encoding of single resources. The messages match those of Go Sidecar, so that existing setups
-//! around Envoy work unchanged. Additions are weights where they differ, the health status of
-//! draining endpoints, the detection of lost hosts, a cluster and a route for gRPC requests,
-//! HTTP/1.0, no idle timeout of requests, and a panic threshold of 0, because Envoy would send
-//! traffic to draining endpoints in panic mode.
+//! Encodes single xDS resources as protobuf. The messages match those of Go Sidecar, so existing
+//! Envoy setups work unchanged. This module adds:
+//! - endpoint weights, if they are not all equal;
+//! - the health status of draining endpoints;
+//! - TCP keepalive and timeouts that detect lost hosts;
+//! - a separate cluster and route for gRPC requests;
+//! - support for HTTP/1.0, and no idle timeout for requests;
+//! - a panic threshold of 0, because in panic mode Envoy sends traffic to draining endpoints.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -205,15 +208,15 @@ pub(super) fn assignment(name: &str, endpoints: &BTreeMap<SocketAddr, EndpointSh
     .encode_to_vec()
 }
 
-/// Encoding version of an HTTP listener. Envoy closes the connections of a listener that changes,
-/// so the encoding of every release remains supported.
+/// Which sidecar release's encoding an HTTP listener uses. Envoy closes a listener's connections
+/// when its configuration changes, so the agent can still produce each earlier encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ListenerEncoding {
     Current,
-    /// The form of 0.4.0 to 0.6.0, which answers HTTP/1.0 with 426.
+    /// The encoding of sidecar 0.4.0 to 0.6.0, with which Envoy rejects HTTP/1.0 with status 426.
     V0_4,
-    /// The form of 0.3.0, whose routes also leave the idle timeout of requests to the connection
-    /// manager.
+    /// The encoding of sidecar 0.3.0. Like `V0_4`, but its routes do not disable the connection
+    /// manager's idle timeout for requests.
     V0_3,
 }
 
@@ -317,13 +320,13 @@ fn connection_manager(
     }
 }
 
-/// Header conditions for gRPC requests. Those of gRPC-Web have another type, and most of its
-/// servers support only HTTP/1.1.
+/// Returns the header matchers that select gRPC requests. They exclude gRPC-Web, which has another
+/// content type and whose servers mostly support only HTTP/1.1.
 ///
 /// Envoy before 1.20 ignores `string_match` and only tests whether the header exists. The two
-/// conditions then exclude each other, and all requests take the other route. A regular expression
-/// would make Envoy before 1.24 reject the listener, and the match option `grpc` does not accept
-/// parameters after the type.
+/// matchers then contradict each other, so all requests take the plain HTTP route. The alternatives
+/// do not work: Envoy before 1.24 would reject a listener with a regular expression, and the match
+/// option `grpc` does not accept parameters after the content type.
 fn grpc_headers() -> Vec<HeaderMatcher> {
     let begins_with = |prefix: &str, invert_match| HeaderMatcher {
         name: "content-type".to_owned(),

@@ -1,8 +1,9 @@
 //! Trimmed versions of Envoy's large protobuf messages, with only the fields that `encode` sets.
 //!
-//! The full messages in `envoy-types` would link encoders for hundreds of other messages; the tests
-//! decode every resource with those. The alternative of a `oneof` that is used is a plain field
-//! here, and a message that keeps its defaults is [`Empty`].
+//! Using the full messages of `envoy-types` would link in encoders for hundreds of other messages.
+//! The tests decode every resource with the full messages. Two simplifications apply here: a
+//! `oneof` becomes a plain field for the one alternative in use, and a message with only default
+//! values becomes [`Empty`].
 
 use std::collections::HashMap;
 

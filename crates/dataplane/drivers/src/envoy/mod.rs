@@ -1,6 +1,7 @@
 //! Envoy data plane: an xDS v3 server for an Envoy that the operator runs on this host. It uses one
 //! aggregated stream, state of the world or delta, as Go Sidecar does.
 //!
+//! Submodules:
 //! - `resources` builds clusters, endpoints and listeners from routes, using `encode` and `names`.
 //! - `draining` tracks draining instances, which routes omit.
 //! - `service_settings` has the operator's per-service settings.
@@ -8,7 +9,8 @@
 //! - `server` is the gRPC service, and `status` its status.
 //! - `traffic` reads Envoy's traffic counters, and `bootstrap` generates its bootstrap file.
 //!
-//! The modules in the first four items are pure, except that `service_settings` reads a file.
+//! `resources`, `encode`, `names`, `draining` and `subscription` do no I/O. `service_settings` only
+//! reads its file.
 //!
 //! Sources: Envoy's "xDS REST and gRPC protocol"; measurements with Envoy 1.40.
 
@@ -60,8 +62,8 @@ pub struct Settings {
     pub port: u16,
     /// Address of the listeners.
     pub bind: IpAddr,
-    /// Resolver for the names of hosts, if endpoints use the resolved addresses instead of their
-    /// own.
+    /// If set, each endpoint uses the address that this resolver returns for its host name, instead
+    /// of the address in its catalog record.
     pub hostnames: Option<Resolver>,
     /// File with the settings of services.
     pub settings_file: Option<PathBuf>,
@@ -69,14 +71,14 @@ pub struct Settings {
     pub is_needed: bool,
 }
 
-/// Serves routes and draining instances by xDS. Sends no responses before the first view, so that
-/// an Envoy keeps the resources of an earlier agent.
+/// Serves routes and draining instances to Envoy by xDS. Sends no responses until the agent has
+/// computed its first routes, so that Envoy keeps the resources from the previous agent meanwhile.
 #[derive(Debug)]
 pub struct EnvoyPlane {
     server: XdsServer,
     composer: ResourceBuilder,
-    /// Host names, with `ENVOY_USE_HOSTNAMES`. If one does not resolve, its endpoints keep their
-    /// own addresses.
+    /// Resolves the endpoints' host names if `ENVOY_USE_HOSTNAMES` is set. If a name does not
+    /// resolve, its endpoints keep the addresses from the catalog.
     hosts: Option<NameTracker>,
     lookup_reporter: Reporter,
     settings_file: Option<SettingsFile>,
@@ -174,8 +176,9 @@ impl Plane for EnvoyPlane {
         if self.published.is_none() {
             self.read_settings().await;
         }
-        // Alongside another data plane, Envoy does not depend on the built-in proxy, so it gets all
-        // ports. Endpoints behind tunnels are left out, as Envoy cannot reach them.
+        // If Envoy is not the main data plane, no ports are reserved for the built-in proxy, so
+        // Envoy gets all of them. Endpoints behind tunnels are left out, as Envoy cannot reach
+        // them.
         let routes = &match self.is_needed {
             true => view.routes.clone(),
             false => Arc::new(view.routes.without_tunnels()),

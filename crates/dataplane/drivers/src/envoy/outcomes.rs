@@ -1,10 +1,12 @@
 //! Outcomes of the calls to each endpoint, from the counters in Envoy's `/clusters`. Pure.
 //!
-//! `rq_success` and `rq_error` are incremented at the response headers, and for gRPC at the status.
-//! A request that has neither and is not active was abandoned by its client. Active requests
-//! include streams whose headers have arrived, so the abandoned count is a lower bound: each open
-//! stream hides one abandoned request until it ends. A cancelled gRPC stream also has neither
-//! outcome, so nothing can be inferred for gRPC.
+//! Envoy increments `rq_success` or `rq_error` when the response headers arrive, or for gRPC when
+//! the status arrives. A request that is in neither counter and is no longer active was abandoned
+//! by its client.
+//!
+//! The abandoned count is a lower bound. An open stream whose headers have arrived counts both as
+//! answered and as active, so it hides one abandoned request until it ends. For gRPC the count is
+//! not computed, because a normally cancelled stream is in neither counter too.
 
 use std::{
     collections::{BTreeMap, HashMap},

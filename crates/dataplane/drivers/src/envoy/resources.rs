@@ -1,21 +1,22 @@
 //! xDS resources: one cluster, one set of endpoints and one listener for each service and
 //! ServicePort, all three with the name `<service>:<ServicePort>`. Pure.
 //!
-//! gRPC needs HTTP/2, and most other instances support only HTTP/1.1. An Envoy cluster uses one
-//! version for all requests, so gRPC requests have a cluster of their own,
-//! `<service>:<ServicePort>:grpc`. It has its own endpoints resource, too: Envoy does not request a
-//! resource again for another cluster, which would then wait for it until a timeout of 15 s.
+//! gRPC needs HTTP/2, but most other instances support only HTTP/1.1, and an Envoy cluster uses one
+//! HTTP version for all requests. gRPC requests therefore get a second cluster,
+//! `<service>:<ServicePort>:grpc`, with its own endpoints resource. The two clusters cannot share
+//! one: Envoy would not request it a second time, and the second cluster would wait 15 s for it.
 //!
-//! A port that moves to the built-in proxy loses its listener, but Envoy keeps the connections of
-//! that listener for minutes. So the clusters of an HTTP port stay, and lead to the built-in proxy.
-//! All its HTTP ports have them, since an agent does not know which ones Envoy served before its
-//! start.
+//! When a port moves from Envoy to the built-in proxy, its listener is removed, but Envoy keeps
+//! that listener's connections for minutes. To serve those connections, the clusters of an HTTP
+//! port stay and point to the built-in proxy. Every HTTP port of the built-in proxy gets such
+//! clusters, because a newly started agent does not know which ports Envoy served before.
 //!
 //! A resource is encoded only when its inputs change, and all streams share it. Its version is a
 //! hash of its bytes, so the same content has the same version on every host and after every
 //! restart.
 //!
-//! Most hosts never see an Envoy. So resources are only counted until one connects.
+//! Most hosts never run Envoy. To save work there, resources are only counted, not encoded, until
+//! an Envoy connects.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
@@ -38,8 +39,8 @@ use super::{
 use proxy::is_listener;
 use routes::{Endpoint, PortPlacement, Route, Routes};
 
-/// Number of publications with remembered changes. A stream that is further behind compares all
-/// resources.
+/// Number of resource updates whose change lists are kept. An xDS stream that is further behind has
+/// to compare all resources.
 const CHANGE_SETS_MAX: usize = 64;
 
 /// Type of resource, in the order in which new ones are sent.
@@ -129,16 +130,16 @@ impl Resource {
     }
 }
 
-/// Changes of one publication.
+/// The resources, by type and name, that changed in one update.
 type ChangeSet = Arc<Vec<(ResourceType, Arc<str>)>>;
 
 /// All resources at one time. Cloning is cheap: consecutive versions share unchanged resources.
 #[derive(Debug, Clone, Default)]
 pub struct Resources {
-    /// Incremented with every publication.
+    /// Version number, incremented with every update of the resources.
     pub number: u64,
     by_kind: [RedBlackTreeMapSync<Arc<str>, Arc<Resource>>; 3],
-    /// Changes of the latest publications, newest last.
+    /// The change lists of the latest updates, newest last.
     change_sets: VecDeque<ChangeSet>,
 }
 
@@ -158,8 +159,8 @@ impl Resources {
         self.by_kind[kind.index()].size()
     }
 
-    /// Returns the changes since the publication with this number; `None` if they are no longer
-    /// remembered.
+    /// Returns the resources that changed since version `number`; `None` if the change lists no
+    /// longer reach back that far.
     pub(super) fn changed_since(
         &self,
         number: u64,
@@ -240,7 +241,7 @@ pub struct ResourceBuilder {
 }
 
 impl ResourceBuilder {
-    /// Creates a composer without resources. Its listeners will use the address `bind`.
+    /// Creates a builder without resources. Its listeners will use the address `bind`.
     pub fn new(bind: IpAddr) -> Self {
         Self {
             bind,
@@ -376,7 +377,7 @@ impl ResourceBuilder {
             None => self.endpoints(*port, route, self.draining.get(key)),
         };
         let has_cluster = !endpoints.is_empty() || own_route.is_some_and(|route| route.is_vacant());
-        // Without a route, the clusters stay for the connections of the earlier listener.
+        // Even without a route, keep the clusters: connections of the removed listener use them.
         let has_grpc = has_cluster
             && route.map_or_else(
                 || {
@@ -473,8 +474,8 @@ impl ResourceBuilder {
             endpoints.chain(route.reserve.iter().map(|endpoint| (endpoint, true)))
         });
         let alive = alive.filter(|(endpoint, _)| !draining.contains(endpoint));
-        // Give draining endpoints the reserve's priority if there is one. At the top priority,
-        // Envoy would count them as failed.
+        // If the route has reserve (failover) endpoints, give draining endpoints the same low
+        // priority. At the top priority, Envoy would count them as failed.
         let has_reserve = route.is_some_and(|route| !route.reserve.is_empty());
         let alive = alive.map(|(endpoint, is_reserve)| (endpoint, false, is_reserve));
         let leaving = draining

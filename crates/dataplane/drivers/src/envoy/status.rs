@@ -1,4 +1,5 @@
-//! State that the streams of the xDS server share: their status, and the routes that they serve.
+//! State shared by all xDS streams: the status of each, and which version of the routes the
+//! connected Envoys have applied.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -10,10 +10,11 @@
 //! - After a NACK, the response's changes are resent in parts until each rejected resource is
 //!   identified. Rejected resources are omitted, or keep their previous version, until they change.
 //!   They do not block other resources.
-//! - A listener that the client got from an earlier release keeps that
-//!   [encoding](ListenerEncoding), since Envoy would otherwise close its connections. In state of
-//!   the world, one version covers all listeners. So such a client also gets new listeners without
-//!   HTTP/1.0 until it restarts: the next agent could not tell which listener has which encoding.
+//! - A listener that Envoy got from an earlier sidecar release keeps that release's
+//!   [encoding](ListenerEncoding), since a change would close its connections. In the
+//!   state-of-the-world protocol, one version string covers all listeners, so the next agent could
+//!   not tell mixed encodings apart. Such an Envoy therefore gets new listeners in the old encoding
+//!   too (without HTTP/1.0 support) until it restarts.
 //!
 //! Sources: Envoy's "xDS REST and gRPC protocol"; measurements with Envoy 1.40.
 
@@ -59,13 +60,16 @@ pub struct Request {
     pub nonce: String,
     /// Error message, if the client rejects that response.
     pub error: Option<String>,
-    /// Subscribed names: the whole list in state of the world, additional names in delta.
+    /// Subscribed resource names: the whole list in the state-of-the-world protocol, or additional
+    /// names in the delta protocol.
     pub names: Vec<String>,
-    /// Names to unsubscribe; delta.
+    /// Resource names to unsubscribe from. Delta protocol only.
     pub unsubscribe: Vec<String>,
-    /// Names and versions of the resources that the client already has; delta, first request.
+    /// Names and versions of the resources that the client already has. Only in the first request
+    /// of the delta protocol.
     pub initial: Vec<(String, String)>,
-    /// [`Response::version`] of the last response that the client has accepted; state of the world.
+    /// [`Response::version`] of the last response that the client has accepted. State-of-the-world
+    /// protocol only.
     pub version: String,
 }
 
@@ -79,9 +83,10 @@ pub struct Response {
     /// State of the world only: hash of the names and versions of all resources that the client has
     /// after applying this response.
     pub version: String,
-    /// All resources in state of the world, except for endpoints; otherwise the changed ones.
+    /// The changed resources. In the state-of-the-world protocol, a response for clusters or
+    /// listeners contains the unchanged ones too.
     pub resources: Vec<Arc<Resource>>,
-    /// Names of the removed resources; delta.
+    /// Names of the removed resources. Delta protocol only.
     pub removed: Vec<Arc<str>>,
 }
 
@@ -148,7 +153,7 @@ impl Subscription {
         (is_complete && self.is_settled()).then_some(resources.number)
     }
 
-    /// Returns the number of names of a type for which the client's state is known.
+    /// Returns the number of resource names of this type for which the client's state is known.
     pub fn count(&self, kind: ResourceType) -> usize {
         self.kinds[kind.index()].client.len()
     }
@@ -235,9 +240,9 @@ impl Subscription {
             if changes.is_empty() && !state.awaits_response {
                 return None;
             }
-            // Hold back an incomplete first response, as a starting Envoy treats it as complete. In
-            // state of the world, an Envoy with resources from an earlier stream would lose those
-            // that are still waiting.
+            // Hold back the first response while some resources still wait for dependencies. A
+            // starting Envoy treats it as complete. In the state-of-the-world protocol, an Envoy
+            // that has resources from an earlier stream would also delete the omitted ones.
             if !state.has_sent_response && state.client.is_empty() && some_wait {
                 state
                     .dirty
@@ -264,8 +269,7 @@ impl Subscription {
             if resource.is_none() {
                 continue;
             }
-            // On a new stream, the request with the versions of the client's endpoints may still
-            // follow.
+            // On a new stream, the client may not have reported the versions of its endpoints yet.
             if !endpoints.is_subscribed
                 && matches!(clusters.client.get(name), Some(ClientState::Version(_)))
             {
@@ -500,8 +504,9 @@ fn version_of_0_3(kind: ResourceType, resources: &Resources) -> String {
     version_of(all.map(|current| current.in_encoding(ListenerEncoding::V0_3)))
 }
 
-/// Returns the form of the listeners that a client is not known to hold. A bare hash as its first
-/// version marks a state-of-the-world client that 0.6.0 or an earlier release configured.
+/// Returns the encoding for listeners that the client is not known to have. A state-of-the-world
+/// client whose first reported version is a hash without suffix was configured by sidecar 0.6.0 or
+/// earlier, and gets a legacy encoding.
 fn default_encoding(state: &TypeState) -> ListenerEncoding {
     match state.first_version.len() {
         HASH_DIGITS => ListenerEncoding::V0_4,

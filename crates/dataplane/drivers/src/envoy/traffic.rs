@@ -1,5 +1,6 @@
-//! Traffic counters of Envoy, read from its administration interface: `/clusters` by endpoint, and
-//! response times by cluster from `/stats/prometheus`. `calls` interprets its `/stats`.
+//! Reads traffic counters from Envoy's admin interface: per-endpoint counters from `/clusters`, and
+//! per-cluster response times from `/stats/prometheus`. It also fetches `/stats`, which the `calls`
+//! module interprets.
 
 use std::{
     collections::HashMap,
@@ -28,10 +29,10 @@ use proxy::{
 };
 use sys::lock;
 
-/// Timeout for all requests of a reading.
+/// Timeout for all admin requests that one read of the counters makes.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum size of a response, in bytes: 1.5 KiB for each of 10,000 endpoints, in both clusters of
-/// a port.
+/// Maximum size of an admin response, in bytes. It allows 1.5 KiB for each of 10,000 endpoints,
+/// each listed twice (in the HTTP and the gRPC cluster).
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// Sum of the response time histogram, in milliseconds.
 const RESPONSE_TIME_METRIC: &str = "envoy_cluster_upstream_rq_time_sum";

@@ -4,9 +4,9 @@
 //! 503 responses. The counters belong to one process: a new one starts at zero, and its
 //! predecessor's last calls are lost unless they were collected first.
 //!
-//! HAProxy has no counter for requests that the client abandons before the response. `cli_abrt`
-//! also includes cancelled downloads; but only for an abandoned request does the backend count a
-//! 4xx status that no server sent.
+//! HAProxy has no counter for requests that the client abandons before the response: `cli_abrt`
+//! also includes cancelled downloads. Abandoned requests are recognised by their 4xx status
+//! instead, which the backend counts although no server sent it.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -31,7 +31,7 @@ pub(super) struct CallTracker {
     /// Process ID and uptime of the process that was read.
     process: Option<(u32, Duration)>,
     read_at: Instant,
-    /// ServicePorts by pool, in runtime mode.
+    /// In runtime mode, the ServicePort that each pool (pre-allocated backend) serves.
     pub(super) pools: HashMap<String, u16>,
     /// The last counters, keyed by backend name, or by frontend name if the port has no backend.
     proxies: HashMap<String, ProxyCounts>,
@@ -170,8 +170,8 @@ impl CallTracker {
             .is_some_and(|(known, earlier)| known == pid && earlier <= uptime)
     }
 
-    /// Records a reading that started at `began`. If `is_partial`, the proxies that it omits have
-    /// no service and no new calls.
+    /// Records one read of HAProxy's counters, which started at `began`. With `is_partial`,
+    /// `proxies` omits frontends and backends that have no service and no new calls.
     pub(super) fn record_reading(
         &mut self,
         process: (u32, Duration),
@@ -193,8 +193,8 @@ impl CallTracker {
         for (name, counts) in proxies.iter().filter(|_| is_recent) {
             let earlier = self.proxies.get(name).cloned().unwrap_or_default();
             let service = match (earlier.service.clone(), &counts.service) {
-                // The counters do not show which calls were made before the proxy changed its
-                // service.
+                // Skip a backend that now belongs to another service: its counters do not show
+                // which calls went to which.
                 (Some(former), Some(service)) if former != *service => continue,
                 (Some(service), _) => service,
                 (None, Some(service)) => service.clone(),

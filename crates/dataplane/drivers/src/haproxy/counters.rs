@@ -1,5 +1,5 @@
-//! Counters of a HAProxy on this host, read from its admin socket. `calls` and `traffic` interpret
-//! them.
+//! Reads the counters of this host's HAProxy from its admin socket. The modules `calls` and
+//! `traffic` interpret them.
 
 use std::{collections::HashMap, path::PathBuf, time::Duration};
 
@@ -27,8 +27,8 @@ use proxy::{
 /// Timeouts for reading the counters: normally, and when the reading delays a reload.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const RELOAD_DELAY_MAX: Duration = Duration::from_secs(1);
-/// Maximum number of pools that are read one by one. HAProxy 2.6 needs 0.16 ms for each, and 12 ms
-/// for all of the default 1,536, used or not.
+/// Maximum number of pools (pre-allocated backends) to query one by one. HAProxy 2.6 needs 0.16 ms
+/// for one pool, and 12 ms to list all of the default 1,536, used or not.
 const POOLS_READ_SINGLY_MAX: usize = 64;
 /// Selects the frontends, backends and servers (types 1, 2 and 4) of all proxies.
 const SHOW_PROXY_STATS: &str = "show stat -1 7 -1";

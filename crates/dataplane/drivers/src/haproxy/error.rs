@@ -1,4 +1,5 @@
-//! Errors of both modes, for the status and for failure counters.
+//! Errors of the HAProxy data plane, in classic and runtime mode. They appear in the agent's status
+//! and failure counters.
 
 use std::{io, net::IpAddr, path::PathBuf};
 
@@ -72,7 +73,8 @@ pub(super) enum HaproxyError {
         named(.0)
     )]
     PortsUnavailable(Vec<u16>),
-    /// These ServicePorts have no pool: all pools are in use, and the maximum is reached.
+    /// These ServicePorts have no pool (pre-allocated backend): all pools are in use, and their
+    /// number is at its maximum.
     #[error(
         "ServicePorts {} are not served: all pools of their mode are in use, and \
          SIDECAR_HAPROXY_POOLS allows no more",

@@ -1,9 +1,9 @@
 //! The instances that templates see: the catalog combined with the routes.
 //!
-//! Routes alone decide the destination of a ServicePort. Templates add one restriction: they
-//! iterate over the instances of a service once for all its ports, so an instance can be listed
-//! only if it serves exactly the ports of its service. For the same reason, a reserve (failover)
-//! instance is left out only if it is a reserve at all ports, and another instance is listed.
+//! The routes decide where a ServicePort's traffic goes, but templates add a restriction: they loop
+//! over a service's instances once for all of its ports. An instance is therefore listed only if it
+//! has exactly the same ports as its service. For the same reason, a failover instance is left out
+//! only if it is a failover instance at every port and another instance is listed.
 //!
 //! Templates print fields unescaped, and fields come from the network. This module is the last step
 //! before they become part of a configuration file. It replaces every character that HAProxy would
@@ -154,7 +154,8 @@ impl TemplateCatalog {
         records: &[&Arc<Service>],
         routed: &RoutedInstances<'_>,
     ) -> Option<TemplateService> {
-        // An unrouted instance is the reference for its service only if no instance is routed.
+        // The oldest instance with a route defines the service's ports. If none has a route, the
+        // oldest instance does.
         let seniority = |record: &Arc<Service>| {
             let key = (record.hostname.clone(), record.id.clone());
             let is_unrouted = find_routed(routed, record).addresses.is_empty();

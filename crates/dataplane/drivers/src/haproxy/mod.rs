@@ -1,19 +1,19 @@
 //! HAProxy data plane: a HAProxy on this host serves every ServicePort, and this module controls
 //! it.
 //!
-//! `plane`, `reconciliation`, `process`, `signals`, `capacity`, `socket`, `command` and `error`
-//! serve both modes, which differ in how a change reaches HAProxy:
+//! There are two modes, each in its own module. They differ in how a change reaches HAProxy:
 //! - `classic_mode`: a configuration file rendered from a template (Go's template language, Go
 //!   Sidecar's functions), verified, installed and applied by a reload;
 //! - `runtime`: a fixed configuration, and changes over the admin socket.
 //!
-//! `traffic` and `calls` read its counters, which `stat` parses.
+//! Both modes share the other modules. Of those, `stat` parses HAProxy's counters, and `traffic`
+//! and `calls` interpret them.
 //!
-//! HAProxy is a separate process that outlives the agent. The agent changes nothing before the
-//! first routes are decided, and removes nothing when it exits. Only if the agent leaves the
-//! cluster does HAProxy drain its connections and exit too, provided that it is in runtime mode, or
-//! in a container that stops with the agent. An agent with another data plane stops it
-//! (`succession`).
+//! HAProxy is a separate process that outlives the agent. The agent changes nothing before it has
+//! computed its first routes, and removes nothing when it exits. HAProxy is stopped in two cases:
+//! - The agent leaves the cluster, and HAProxy is in runtime mode or in a container that stops with
+//!   the agent. HAProxy then drains its connections and exits.
+//! - A later agent uses another data plane (see the module `takeover`).
 //!
 //! HAProxy's own state is the source of truth, and an invalid file is never installed.
 
@@ -53,9 +53,10 @@ use proxy::is_listener;
 pub use proxy::plane::status::haproxy::{HaproxyStatus, State};
 use routes::{Endpoint, Routes};
 
-/// Removes the ports at which HAProxy must not listen, and instances that announce their own
-/// ServicePort on the bind address, because HAProxy would connect to itself until it runs out of
-/// connections. A route with no other instances is removed.
+/// Returns the routes without the ports at which HAProxy must not listen, and without instances
+/// whose address is HAProxy's own listener (the bind address and ServicePort). HAProxy would
+/// connect to itself until it ran out of connections. A route that is left without instances is
+/// removed.
 fn without_self_loops(routes: &Routes, bind: IpAddr) -> Routes {
     let mut usable = routes.clone();
     for (port, route) in &routes.by_port {

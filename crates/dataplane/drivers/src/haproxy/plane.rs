@@ -1,4 +1,4 @@
-//! HAProxy as a [`Plane`]: the part that both modes share.
+//! Implements [`Plane`] for HAProxy. This part is shared by classic mode and runtime mode.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 

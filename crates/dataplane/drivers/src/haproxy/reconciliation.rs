@@ -1,4 +1,5 @@
-//! Arguments of a reconciliation, which `plane` passes to either mode.
+//! The arguments that the `plane` module passes to classic or runtime mode when it brings HAProxy
+//! up to date.
 
 use std::{net::IpAddr, sync::Arc};
 

@@ -1,9 +1,9 @@
 //! Graceful stop of HAProxy's processes.
 //!
-//! HAProxy starts as root, and its workers switch to their own user. Without `CAP_KILL`, root
-//! cannot signal them, so the workers replaced by a reload would accept connections for ever, with
-//! their old routes. Any process may signal processes of its own user. So a thread of this process
-//! switches to that user, and sends the signal on HAProxy's behalf.
+//! HAProxy starts as root, and its workers switch to an unprivileged user. Without `CAP_KILL`, root
+//! cannot signal them. The workers that a reload replaces would then accept connections forever,
+//! with their old routes. As a workaround, a thread of the agent switches to the workers' user and
+//! sends the signal, since any process may signal processes of its own user.
 
 use std::io;
 

@@ -7,7 +7,7 @@ use routes::{Route, Routes};
 /// Mapping from the names of proxies to their routes.
 #[derive(Debug)]
 pub(super) struct ProxyRoutes<'a> {
-    /// ServicePorts by pool, in runtime mode.
+    /// In runtime mode, the ServicePort that each pool (pre-allocated backend) serves.
     pub(super) pools: HashMap<String, u16>,
     pub(super) routes: &'a Routes,
 }

@@ -178,8 +178,8 @@ impl<'a> InstanceAddresses<'a> {
         Self(places.collect())
     }
 
-    /// Returns the address of an instance for a ServicePort: the routed one, or the first matching
-    /// port of an unrouted instance.
+    /// Returns the address of an instance for a ServicePort: the address in the port's route, or,
+    /// for an instance that is in no route, that of its first matching port.
     fn find(&self, arguments: &[Value]) -> (Option<IpAddr>, Option<u16>) {
         let wanted = service_port(arguments).and_then(|port| u16::try_from(port).ok());
         let (Some(wanted), Some(instance)) = (wanted, arguments[1].downcast::<Instance>()) else {

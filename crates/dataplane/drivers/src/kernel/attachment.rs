@@ -1,10 +1,11 @@
 //! Loads the BPF programs, attaches them to a cgroup, and pins programs and maps in the BPF file
 //! system. There they outlive the agent, and the next agent with the same programs reuses them.
 //!
-//! `/sys/fs/bpf/sidecar-<network namespace>-<gossip port>/<version>/` holds the pins of one
-//! attachment. A new version is attached alongside the previous one, which stays until the new maps
-//! are complete: the first program that knows a service translates it. Both share the socket map,
-//! so open connections keep their peer address and can still be closed.
+//! `/sys/fs/bpf/sidecar-<network namespace>-<gossip port>/<version>/` holds the pins of one version
+//! of the programs. On an upgrade, the new version is attached alongside the old one, which stays
+//! until the new maps are filled. Meanwhile, the first program that knows a service redirects its
+//! connections. Both versions share the socket map, so open connections keep their peer address and
+//! can still be closed.
 
 use std::{
     fs::{self, File},

@@ -252,8 +252,9 @@ impl Balancer {
         }
     }
 
-    /// Updates the masquerade table with the remote endpoints. Includes lingering ones: without any
-    /// NAT table, the kernel stops translating open connections.
+    /// Updates the masquerade table with the endpoints on other hosts. This includes endpoints that
+    /// have left their route but may still have connections, because the kernel stops translating
+    /// open connections once no NAT table is left.
     fn update_masquerade(&mut self) {
         let services = self.services.values();
         let serving = services.flat_map(|service| service.schedule.addresses());

@@ -1,9 +1,9 @@
 //! Calls that the BPF programs have counted, by cgroup and ServicePort.
 //!
-//! The counters only grow. An entry without open connections is removed if it has not changed since
-//! the last reading, so that entries of deleted cgroups do not fill the map. Only a call in the
-//! microsecond between the lookup and the removal is lost. The programs see no failures, and no end
-//! of a UDP flow.
+//! The counters only grow. To keep deleted cgroups from filling the map, an entry is removed if it
+//! has no open connections and has not changed since the last read. A call that arrives in the
+//! microsecond between that check and the removal is lost. The BPF programs cannot see failed
+//! calls, or the end of a UDP flow.
 
 use std::{
     collections::HashMap,

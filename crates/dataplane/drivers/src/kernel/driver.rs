@@ -26,8 +26,8 @@ use routes::View;
 
 /// Interval between counter reads.
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
-/// Retry delay after the kernel has rejected the programs. Other requirements are cheap to test, so
-/// every check tests them.
+/// Retry delay after the kernel has rejected the BPF programs. Other reasons for a failed attach
+/// are cheap to test, so they are retried at every periodic check.
 const LOAD_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The kernel data plane.
@@ -195,8 +195,8 @@ impl Plane for KernelPlane {
         }
     }
 
-    /// Reports every view as served: a service that the kernel rejects is removed from the maps, so
-    /// its clients reach the built-in proxy.
+    /// Always reports the routes as served: a service that the kernel rejects is removed from the
+    /// BPF maps, so its clients reach the built-in proxy instead.
     fn report(&self) -> Report {
         let served = ServedRoutes {
             routes: self.view.as_ref().map_or(0, |view| view.routes.number),

@@ -1,13 +1,14 @@
 //! Source NAT for redirected connections from containers and other networks behind this host.
 //!
-//! Their packets are forwarded by this host, and other hosts may have no route back to such a
-//! network. Docker masquerades packets that leave its own networks; this small nf_tables table does
-//! the same for endpoints on other hosts, where nothing else does. It does not affect the host's
-//! own connections, or those that it forwards for other hosts, and is not created if IP forwarding
-//! is off.
+//! This host forwards the packets of such connections, but other hosts may have no route back to
+//! their source network. Docker masquerades only packets from its own networks. This module adds a
+//! small nf_tables table that masquerades packets from any local container interface to service
+//! endpoints on other hosts. It does not affect the host's own connections, or those that it
+//! forwards for other hosts, and is not created if IP forwarding is off.
 //!
-//! The table exists for as long as the BPF programs do, even without endpoints. So an agent that
-//! cannot see the BPF file system can still detect leftover programs.
+//! The table exists for as long as the BPF programs do, even without endpoints. An agent that
+//! cannot see the BPF file system uses the table as a sign that an earlier agent has left programs
+//! attached.
 
 use std::{
     fs,

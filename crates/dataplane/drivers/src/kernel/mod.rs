@@ -5,6 +5,7 @@
 //! address with that of an instance. From then on the connection is direct, without any cost per
 //! packet.
 //!
+//! Submodules:
 //! - `driver` is the data plane; `attachment` loads the programs, and pins them so that they
 //!   outlive the agent.
 //! - `balancer` writes routes to the BPF maps in `tables`, using the pure modules `eligibility` and

@@ -1,8 +1,8 @@
 //! Endpoints that have left their routes, and the treatment of their connections.
 //!
-//! Such an endpoint *lingers* while an alive or draining instance is at its address, or while its
-//! host runs without an agent: its connections continue. Otherwise it is *dead*: its connections
-//! are closed. **Invariant:** pure.
+//! Such an endpoint *lingers*, and keeps its connections, while an alive or draining instance is at
+//! its address, or while its host runs without an agent. Otherwise it is *dead*, and its
+//! connections are closed. This module does no I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -35,8 +35,9 @@ pub struct RemovedEndpoints {
     dead: BTreeMap<ServiceEndpoint, Instant>,
     /// Dead endpoints whose connections still have to be closed, with the number of rounds left.
     closings: HashMap<ServiceEndpoint, u8>,
-    /// Maps each local address at which this host has reached its own endpoints to its advertised
-    /// address. Entries are never removed, as connections outlive a change of the local address.
+    /// For endpoints on this host: maps the local IP address that routes use to the host's
+    /// advertised address, which the catalog uses. Entries are never removed, as connections
+    /// outlive a change of the local address.
     advertised: HashMap<IpAddr, IpAddr>,
 }
 
@@ -91,7 +92,8 @@ impl RemovedEndpoints {
         self.closings.remove(endpoint);
     }
 
-    /// Rechecks the instances of lingering endpoints. Those on `lost_hosts` have died.
+    /// Marks removed endpoints as dead if their instance is gone, or if they are on one of the
+    /// `lost_hosts`.
     pub fn recheck(&mut self, snapshot: &Snapshot, lost_hosts: &BTreeSet<IpAddr>, now: Instant) {
         let ended = self.lingering.iter().filter(|((_, address), instance)| {
             lost_hosts.contains(&address.ip())
@@ -125,7 +127,7 @@ impl RemovedEndpoints {
         endpoints
     }
 
-    /// Addresses of the lingering endpoints.
+    /// Addresses of the endpoints that have left their route, but whose connections may stay open.
     pub(super) fn lingering(&self) -> impl Iterator<Item = SocketAddr> {
         self.lingering.keys().map(|(_, address)| *address)
     }

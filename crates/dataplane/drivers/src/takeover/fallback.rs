@@ -1,8 +1,8 @@
 //! Runs the built-in proxy alongside HAProxy or Envoy, for the ports that those cannot serve, and
 //! for tunnels from other hosts.
 //!
-//! When the host switches away from HAProxy, the built-in proxy steers each port to itself before
-//! HAProxy stops.
+//! When the host switches away from HAProxy, the built-in proxy diverts each port's new connections
+//! to itself before HAProxy stops.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,11 +21,11 @@ use proxy::{
 /// delayed too.
 const BUILTIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Converts a route that HAProxy or Envoy serves into the built-in proxy's version of it, which
-/// never binds the port number.
+/// Converts a route that HAProxy or Envoy serves into a route for the built-in proxy, marked so
+/// that the proxy does not bind the port.
 ///
-/// The built-in proxy gets these external routes because it may still have connections for them, or
-/// hold their ports for a returning service.
+/// The built-in proxy needs these routes because it may still have connections on their ports, or
+/// may be holding a port for a service that is expected back.
 fn without_port_binding(route: &Route, lent: Option<Intake>, host: &LocalHost) -> Arc<Route> {
     let redirected = PortPlacement::builtin(Intake::Redirected);
     let placement = match (lent, route.placement.preferred()) {
@@ -173,9 +173,9 @@ impl<P: Plane> Plane for FallbackPlane<P> {
     }
 }
 
-/// Returns the inputs for HAProxy or Envoy, and the task that forwards views to them. A view that
-/// moves a port to the built-in proxy is held back until the proxy has applied it. The proxy serves
-/// the port without binding its number, so the port always has a listener.
+/// Returns the route channel for HAProxy or Envoy, and the task that forwards route updates into
+/// it. An update that moves a port to the built-in proxy is held back until that proxy has applied
+/// it. The proxy can serve the port without binding it, so the port is never left unserved.
 pub fn behind_fallback(planes: &Planes) -> (Planes, impl Future<Output = Option<()>> + use<>) {
     let (views_tx, views_rx) = watch::channel(Arc::new(View::empty("", "")));
     let mut source = planes.clone();

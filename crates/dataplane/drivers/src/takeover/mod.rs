@@ -1,20 +1,23 @@
 //! The order in which data planes release and take over ports. `routes::port_placement` decides
 //! which proxy serves a port in the end.
 //!
-//! The rule: the built-in proxy can serve a port without binding it, so it takes a port over before
-//! another data plane releases it, and keeps a port until another one serves it. Without the
-//! privileges for that, the port is closed for a moment.
+//! The built-in proxy can serve a port without binding it, by having the kernel divert (*steer*)
+//! the port's connections to it. It can therefore take a port over before another data plane
+//! releases it, and keep a port until another data plane serves it. Without the privileges to
+//! steer, the port is closed for a moment.
 //!
 //! When an agent starts, the previous agent's data planes serve until routing begins. Then:
-//! 1. With HAProxy or Envoy, BPF programs are detached. An earlier built-in proxy keeps its ports
-//!    temporarily: they are *lent* to it ([`fallback`]).
+//! 1. If the new data plane is HAProxy or Envoy, leftover BPF programs are detached. The previous
+//!    agent's built-in proxy keeps its ports for now ([`fallback`]).
 //! 2. A HAProxy that is no longer configured is stopped ([`leftover_haproxy`]), unless the built-in
 //!    proxy can steer connections.
 //! 3. The built-in proxy gets the routes and unbinds the ports. Then HAProxy or Envoy gets the
 //!    routes.
-//! 4. When all serve the routes, a HAProxy that step 2 spared is stopped, and the agent is ready.
-//! 5. The built-in proxy closes each lent port once the other data plane serves it, and keeps the
-//!    existing connections. If it is the only data plane, BPF programs are detached.
+//! 4. Once all data planes serve the routes, a HAProxy that step 2 spared is stopped, and the agent
+//!    is ready.
+//! 5. The built-in proxy closes each port kept in step 1 once HAProxy or Envoy serves it. Existing
+//!    connections stay open. If the built-in proxy is the only data plane, leftover BPF programs
+//!    are detached now.
 //! 6. The nf_tables rules of early versions are removed after their last connection
 //!    ([`legacy_rules`]).
 //!
@@ -113,7 +116,8 @@ impl Takeover {
         }
         self.ready.cancel();
 
-        // The BPF programs bind no port, so they could serve until the proxy had opened all ports.
+        // Leftover BPF programs are detached only now. They block no port, so they were left to
+        // serve clients until the proxy had opened all ports.
         let ((), ended) = tokio::join!(self.retire_programs(), self.hand_over_kept_ports(first));
         ended
     }
@@ -128,11 +132,12 @@ impl Takeover {
         }
     }
 
-    /// Removes each temporarily kept port from the built-in proxy once the other data plane serves
-    /// it, with these routes or newer ones.
+    /// Hands the ports that the built-in proxy still serves for the previous agent over to HAProxy
+    /// or Envoy. Each port is released once that data plane serves it with version `routes` or
+    /// newer.
     ///
-    /// There is no timeout, so a failing HAProxy, an Envoy that has not started, or another process
-    /// on the port causes no outage.
+    /// There is no timeout: the built-in proxy keeps serving if HAProxy fails, Envoy has not
+    /// started, or another process has the port.
     async fn hand_over_kept_ports(&self, routes: u64) -> Option<()> {
         let Predecessor::Running(mut lent) = self.predecessor_tx.borrow().clone() else {
             return Some(());

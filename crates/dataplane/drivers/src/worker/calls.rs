@@ -1,7 +1,7 @@
 //! Reads the built-in proxy's call counts from the worker process. The worker sends them only on
-//! request, so each reading is exact for its time.
+//! request, so they are current when they arrive.
 //!
-//! No other message has a reply, so a reading also detects a hung worker.
+//! This is the only request that the worker must reply to, so it also detects a hung worker.
 
 use std::{
     sync::{Arc, Mutex},

@@ -309,8 +309,8 @@ pub async fn find_predecessor(gossip_port: u16, is_needed: bool) -> Predecessor 
         read_status(&mut UnixStream::from_std(stream)?, &mut status).await?;
         Ok::<_, io::Error>(status)
     };
-    // If the worker does not respond, assume no ports: its first routes then close those that it
-    // should not have.
+    // If the worker does not respond, assume that it has no open ports. The first routes that it
+    // gets will then close any ports that it should not have.
     let status = timeout(START_TIMEOUT, first_status).await;
     let status = status.ok().and_then(Result::ok).unwrap_or_default();
     let open = status
@@ -386,8 +386,8 @@ async fn connect_or_start(settings: &Settings) -> Result<UnixStream, DriverError
             let stdin = stream.into_std()?.into();
             match start_worker(settings, stdin, WorkerRole::Successor).await {
                 Ok(()) => {}
-                // The running worker is frozen or slow. Leave it its connections; the handover
-                // resumes when it does.
+                // The running worker is frozen or slow. Do not kill it, as it has connections; the
+                // handover continues once it runs again.
                 Err(DriverError::Timeout) => return Err(DriverError::Timeout),
                 Err(error) => {
                     warn!(%error, "cannot replace the running proxy");

@@ -1,13 +1,14 @@
-//! Tells replaced workers about expelled hosts and expired guest invitations. Those workers have no
-//! agent, and may keep tunnel sessions for weeks.
+//! Sends *exclusions* to replaced proxy workers: the hosts expelled from the cluster, and the
+//! guests (invited non-member machines) whose invitation has expired. A replaced worker is no
+//! longer connected to an agent, but may keep tunnel sessions open for weeks.
 //!
 //! Each replaced worker connects to the current one, and again to every later one. It gets the
 //! whole state each time, so it misses nothing when an intermediate worker exits. A message is a
 //! frame with a [`TunnelTrust`] without the host's key, and must stay readable in all versions.
 //!
-//! Workers before 0.5.0 do not connect. The current worker stops such a worker when an exclusion
-//! may affect one of its tunnels. That also closes its other connections, but no other process
-//! knows the peers of its tunnels.
+//! Workers before 0.5.0 do not connect. The current worker stops such a worker if it may have a
+//! tunnel to an excluded peer. That also closes its other connections, but no other process knows
+//! which of its tunnels belongs to which peer.
 
 use std::{
     collections::BTreeSet,
@@ -55,8 +56,9 @@ pub(super) async fn follow(gossip_port: u16, acceptor: TunnelAcceptor) {
     }
 }
 
-/// Runs in the current worker until `end`: sends exclusions to replaced workers, and stops those
-/// that cannot receive them. Call it while the view still has the inherited routes.
+/// Runs in the current worker until `end`. Tells replaced workers about expelled hosts and expired
+/// invitations, and stops those too old to be told. Call it before the first route update, while
+/// `views_rx` still holds the routes inherited from the previous worker.
 pub(super) fn enforce(
     gossip_port: u16,
     mut views_rx: watch::Receiver<Arc<View>>,
@@ -113,8 +115,8 @@ async fn send_exclusions(
     let (mut sent, mut byte) = (TunnelTrust::default(), [0]);
     loop {
         let tunnels = views_rx.borrow_and_update().routes.tunnels.clone();
-        // Never send an empty state: a worker without routes knows no guests, so it would
-        // disconnect them all.
+        // Never send an empty trust list, which this worker has before its first routes. The
+        // replaced worker would disconnect all guests (invited non-member machines).
         if !tunnels.trust.is_empty() && tunnels.trust != sent {
             sent = tunnels.trust.clone();
             let message = TunnelTrust {
@@ -151,7 +153,7 @@ fn peer_ports(routes: &Routes, gossip_port: u16) -> BTreeSet<u16> {
     ports
 }
 
-/// Kind of a peer that earlier workers may have admitted, and that is no longer valid.
+/// Kind of tunnel peer that has lost its access, but may still be connected to an earlier worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ExcludedPeer {
     Guest,
@@ -159,8 +161,8 @@ enum ExcludedPeer {
     Host,
 }
 
-/// The peers that earlier workers may have admitted: all hosts but the expelled ones, and the
-/// guests of that time. Pure.
+/// The tunnel peers that earlier workers may have admitted: all hosts that were not expelled, and
+/// the guests (invited non-member machines) that had a valid invitation then. Pure.
 #[derive(Debug)]
 struct AdmittedPeers(TunnelTrust);
 

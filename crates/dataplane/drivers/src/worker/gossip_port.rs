@@ -1,9 +1,10 @@
 //! The gossip port as the listener for incoming tunnels, shared by agent and worker.
 //!
-//! The agent accepts all connections, and passes those with TLS to the worker over a Unix socket.
-//! Established tunnels then do not depend on the agent. For new ones, the agent shares the listener
-//! with the worker, which accepts while no agent is connected, and returns the listener to the next
-//! agent. So the port is never closed during a restart.
+//! The agent accepts all connections on the gossip port. It passes those that begin with TLS, which
+//! are tunnels, to the worker over a Unix socket, so established tunnels survive the agent. The
+//! agent also gives the worker a copy of the listener. While no agent is connected, the worker
+//! accepts new tunnels itself, and it returns the listener to the next agent. The port thus stays
+//! open during an agent restart.
 //!
 //! An older agent, or Go Sidecar, cannot start while the worker holds the port. So only a host that
 //! expects tunnels shares the listener, and the worker keeps it for at most [`LISTENER_HOLD_TIME`].
@@ -124,7 +125,7 @@ impl GossipPort {
             {
                 waiting = None;
                 debug!("no proxy process accepts tunnels");
-                // Closes the queued tunnels, too: each would wait as long in turn.
+                // Close the queued tunnels too, or each would wait for the same timeout in turn.
                 while tunnels_rx.try_recv().is_ok() {}
             }
             tokio::select! {

@@ -7,12 +7,13 @@
 //!
 //! After the sockets, the new worker sends up to three single bytes:
 //!
-//! 1. It has opened its own sockets for steered and redirected ports. The old worker serves those
-//!    ports until then.
-//! 2. An instance has left the inherited routes. The old worker gets no further routes, so it
-//!    accepts no further requests from idle clients.
-//! 3. The home of a service has moved, so the old worker closes its connections to homes. A worker
-//!    that is itself replaced keeps running to pass this byte on.
+//! 1. Byte 0: the new worker has opened its own sockets for the ports whose traffic the kernel
+//!    diverts to the proxy. The old worker serves those ports until then.
+//! 2. Byte 1: an instance has left the inherited routes. The old worker gets no route updates, so
+//!    it stops accepting requests on idle client connections.
+//! 3. Byte 2: a stateful service's home (the host that holds its data) has changed. The old worker
+//!    closes its connections to such services. A worker that is itself replaced keeps running to
+//!    pass this byte on.
 
 use std::{
     io::{self, Read as _, Write as _},
@@ -146,8 +147,8 @@ pub(super) fn is_outdated(inherited: &Routes, current: &Routes) -> bool {
         })
 }
 
-/// Returns whether a service's home has moved, so that a connection routed by `inherited` could
-/// reach an outdated copy of its data.
+/// Returns whether a stateful service's home (the host that holds its data) has changed, so that a
+/// connection routed by `inherited` could reach an outdated copy of the data.
 pub(super) fn has_moved_home(inherited: &Routes, current: &Routes) -> bool {
     !inherited.homes.is_subset(&current.homes)
 }
@@ -172,15 +173,16 @@ pub(super) fn wait_until_outdated(mut stream: &UnixStream) -> bool {
     stream.read_exact(&mut [0]).is_ok()
 }
 
-/// Tells the previous worker that a home has moved, after [`report_outdated`].
+/// Tells the previous worker that a stateful service's data has moved to another host. Call it
+/// after [`report_outdated`].
 pub(super) fn report_moved_home(mut stream: &UnixStream) {
     // Ignore errors: the previous worker may have exited, or be of an earlier release that has
     // stopped reading.
     let _ = stream.write_all(&[2]);
 }
 
-/// Blocks until the new worker reports that a home has moved, or exits and so can no longer report
-/// it.
+/// Blocks until the new worker reports that a stateful service's data has moved to another host, or
+/// until it exits and can no longer report that.
 pub(super) fn wait_until_home_moves(mut stream: &UnixStream) {
     let _ = stream.read_exact(&mut [0]);
 }

@@ -109,7 +109,8 @@ pub(super) struct HandoverState {
 impl HandoverState {
     pub(super) fn from_routes(routes: &Routes) -> Self {
         let select = |routes: &PortMap<Route>, is_wanted: fn(&Route) -> bool| {
-            // Skip external ports, whose remaining connections stay with this worker.
+            // Skip the ports that HAProxy or Envoy serves. Their remaining connections stay with
+            // this worker.
             let wanted = routes.iter().filter(|(_, route)| {
                 route.placement != PortPlacement::External && is_wanted(route)
             });

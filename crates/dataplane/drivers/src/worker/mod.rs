@@ -9,15 +9,16 @@
 //!
 //! If the binary or the settings have changed, the agent starts a new worker, which inherits the
 //! listening sockets, so that the ports stay open. The old worker exits after its last connection
-//! closes ([`handover`]). Until then it learns of expelled hosts and guests from the current one
-//! ([`exclusions`]).
+//! closes ([`handover`]). Until then, the current worker tells it which tunnel peers have lost
+//! their access ([`exclusions`]).
 //!
 //! Tunnels of other hosts arrive at the [`gossip_port`], which agent and worker share.
 //!
 //! Only Linux has abstract sockets. On other systems the built-in proxy runs in the agent.
 //!
-//! Alternatives were rejected: an agent that executes its successor, or passes its listeners to it,
-//! also keeps ports open, but closes connections and loses requests on persistent ones.
+//! A separate process is needed to keep connections open. An agent that execs its successor, or
+//! passes its listeners to it, would keep the ports open, but would close established connections
+//! and lose requests on persistent ones.
 //!
 //! If the process cannot be started, the agent carries the connections itself, so a restart closes
 //! them.
@@ -69,8 +70,9 @@ pub struct Settings {
     /// Limit of open files of the agent, which a worker inherits at its start.
     #[serde(default)]
     pub open_files: usize,
-    /// Whether the agent may steer connections. A worker keeps the privileges of the agent that has
-    /// started it.
+    /// Whether the agent has the privileges to steer connections, that is, to divert a port's
+    /// traffic to the proxy without binding the port. A worker keeps the privileges of the agent
+    /// that started it.
     #[serde(default)]
     pub can_steer: bool,
     /// Whether the agent may detach BPF programs. Its worker needs that privilege too, in case the

@@ -134,7 +134,8 @@ struct Worker {
     successor_serving: CancellationToken,
     /// Cancelled once this worker's routes are out of date; see [`ListenerHandover::outdated`].
     outdated: CancellationToken,
-    /// Cancelled once a service's home has moved; see [`ListenerHandover::home_moved`].
+    /// Cancelled once a stateful service's data has moved to another host; see
+    /// [`ListenerHandover::home_moved`].
     home_moved: CancellationToken,
     acceptor: TunnelAcceptor,
     plane: JoinHandle<()>,
@@ -224,15 +225,15 @@ impl Worker {
         }
     }
 
-    /// Tells the previous worker when this one serves, and when the inherited routes no longer
-    /// hold.
+    /// Tells the previous worker when this one serves all ports, and later when the routes
+    /// inherited from it become outdated.
     fn notify_previous_worker(&self, previous: StdUnixStream) -> impl Future<Output = ()> + use<> {
         let mut status_rx = self.session.status_rx.clone();
         let mut views_rx = self.session.views_tx.subscribe();
         let inherited = views_rx.borrow().routes.clone();
         let (end, home_moved) = (self.end.clone(), self.home_moved.clone());
         async move {
-            // The first status follows the inherited routes.
+            // The data plane publishes its first status once it has applied the inherited routes.
             drop(status_rx.wait_for(|status| status.process.is_some()).await);
             handover::report_serving(&previous);
             let outdated =
@@ -284,7 +285,8 @@ impl Worker {
         self.end.cancel();
         // Fails if the data plane has just stopped.
         let listeners = self.listeners_rx.await.unwrap_or_default();
-        // Start following only now: otherwise the data plane's last routes could undo an exclusion.
+        // Subscribe to the next worker's list of excluded tunnel peers only now. Earlier, the data
+        // plane's last route update could have overwritten that list.
         sys::task::spawn(exclusions::follow(self.session.gossip_port, self.acceptor));
         let routes = self.session.views_tx.borrow().routes.clone();
         let state = HandoverState::from_routes(&routes);
@@ -359,9 +361,9 @@ impl AgentSession {
     /// Executes the agent's commands until it disconnects (`false`) or a new worker requests the
     /// handover (`true`).
     ///
-    /// An agent that stops or replaces this worker may be of a version that does not know the
-    /// kernel's BPF programs, and would leave them attached with old endpoints. If it knows them,
-    /// it takes them over or detaches them.
+    /// This worker detaches the kernel's BPF programs when it is stopped, and when it is replaced
+    /// unless the agent asks to keep them. An older agent does not know the programs, and would
+    /// leave them attached with outdated endpoints.
     async fn handle_commands(
         &self,
         from: &mut OwnedReadHalf,

@@ -17,10 +17,10 @@ const RETRY_MAX: Duration = Duration::from_secs(600);
 /// Maximum number of resources named in an error message that are retried one by one.
 const SINGLE_RETRIES_MAX: usize = 16;
 
-/// Change of a name: its new resource, or `None` for a removal.
+/// A resource name with its new content, or `None` if the resource is removed.
 pub(super) type ResourceChange = (Arc<str>, Option<Arc<Resource>>);
 
-/// The client's state for a name.
+/// What the xDS client holds under one resource name.
 #[derive(Debug, Clone)]
 pub(super) enum ClientState {
     /// Sent on this stream.
@@ -65,7 +65,7 @@ pub(super) struct TypeState {
     pub(super) client: BTreeMap<Arc<str>, ClientState>,
     /// Names in a rejected response. The client may have applied some of them nevertheless.
     pub(super) uncertain: BTreeSet<Arc<str>>,
-    /// Names for which the client's state may be outdated.
+    /// Names of the resources for which the client may have an outdated version.
     pub(super) dirty: BTreeSet<Arc<str>>,
     /// Whether the client waits for a response, even an empty one.
     pub(super) awaits_response: bool,
@@ -77,7 +77,8 @@ pub(super) struct TypeState {
     pub(super) rejected: BTreeMap<Arc<str>, RejectedResource>,
     /// Subsets of rejected responses, which are resent separately to find the rejected resource.
     pub(super) retry_batches: VecDeque<BTreeSet<Arc<str>>>,
-    /// Names that wait for another resource type, with the start of the wait.
+    /// Resources that are held back until a resource of another type is acknowledged, each with the
+    /// time at which it began to wait.
     pub(super) waiting: BTreeMap<Arc<str>, Instant>,
 }
 

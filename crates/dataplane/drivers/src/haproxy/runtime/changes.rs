@@ -1,4 +1,5 @@
-//! Changes without a reload: sends the commands of plans to HAProxy and reads their effect back.
+//! Changes HAProxy without a reload: sends the planned commands to its admin socket, and reads its
+//! state back to verify them.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +9,8 @@ use super::{
 };
 use crate::haproxy::{error::HaproxyError, reconciliation::ReconcileScope, socket::AdminSession};
 
-/// Maximum number of plans per check: the first may free pools for the second.
+/// Maximum number of planning rounds per reconciliation. One round may free backend pools that the
+/// next one needs.
 const PLANS_PER_CHECK_MAX: usize = 4;
 /// Maximum number of changed pools that are read back one by one. With more, the whole state is
 /// read.

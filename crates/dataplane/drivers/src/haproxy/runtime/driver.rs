@@ -240,8 +240,8 @@ impl RuntimeMode {
         Ok(start_files::find_layout(&config.dir, description))
     }
 
-    /// Ensures that HAProxy listens on every wanted port, has a pool for it, and logs only to a
-    /// receiver. Reloads it if that helps.
+    /// Ensures that HAProxy listens on every wanted port, has a backend pool for each, and logs
+    /// only if a syslog receiver exists. Reloads HAProxy if that would fix a difference.
     async fn reload_if_needed(
         &mut self,
         haproxy: &mut HaproxyContext,
@@ -376,7 +376,8 @@ impl RuntimeMode {
         self.is_stale = true;
     }
 
-    /// Writes start files with the wanted services, in the pools that they have in `observed`.
+    /// Writes the files from which HAProxy starts, with all wanted services. Each service keeps the
+    /// backend pool that it has in `observed`.
     fn write_start_files(
         &self,
         process: &HaproxyProcess,

@@ -1,8 +1,9 @@
-//! Static settings of HAProxy, which only a start or reload can change: its ports and pools.
+//! The layout: those settings of HAProxy that only a start or reload can change, mainly its
+//! listening ports and its number of pools (pre-allocated backends).
 //!
 //! Ports that another program uses are left out, because HAProxy does not start if it cannot bind
-//! one of its ports. A layout determines the configuration rendered from it. Both are identified by
-//! one description, which HAProxy reports on its socket.
+//! one of its ports. Each layout has a unique `description` string in the configuration. HAProxy
+//! reports it on its admin socket, which tells the agent which layout is running.
 //!
 //! HAProxy releases a port when a new container publishes it, and binds occupied ports once they
 //! become free. Each port takes a file descriptor, and ports may use half of HAProxy's open-file

@@ -1,17 +1,19 @@
 //! Runtime mode: a HAProxy with a fixed configuration that receives every change over its admin
 //! socket.
 //!
-//! One frontend listens on all ports from the start. A map leads from the destination port to one
-//! of many pools (backends that exist from the start, initially empty). Connections to ports that
-//! are not in the map are reset at once. A new service gets a pool, then its servers there, and
-//! then its entry in the map. So no change of a service needs a reload: only additional ports and
-//! pools do.
+//! One frontend listens on all ports from the start. An HAProxy map assigns each destination port
+//! to a *pool*: one of many pre-allocated backends, initially empty. Connections to ports that are
+//! not in the map are reset at once. For a new service, the agent picks a free pool, adds the
+//! servers to it, and then adds the map entry. A reload is needed only for additional ports or
+//! pools.
 //!
-//! - `plan`: computes commands from the current and the desired state, pure;
+//! Submodules:
+//! - `plan`: computes commands from the current and the desired state, without I/O;
 //! - `state`: queries HAProxy and parses its responses;
 //! - `layout`, `start_files`: static settings, and the files from which HAProxy starts;
-//! - `changes`: sends the commands of a plan; `master`: start and reload; `published`: ports that
-//!   containers need;
+//! - `changes`: sends the commands of a plan;
+//! - `master`: starts and reloads HAProxy;
+//! - `published`: releases ports that containers need;
 //! - `driver`: the reconciliation that combines these.
 //!
 //! All behaviour was measured with HAProxy 2.6.12. The commands are those of its Management Guide.

@@ -4,8 +4,8 @@
 //! pool's first letter gives its traffic mode. Commands contain only names made here: text from the
 //! network is reduced to `a-z0-9-`, and addresses are typed values.
 //!
-//! An endpoint is identified by its name *and* its address. No command concerns a server while its
-//! endpoint is still wanted, so its connections and its place in the rotation are preserved.
+//! An endpoint is identified by its name *and* its address. The server of an endpoint that is still
+//! wanted is never replaced, so it keeps its connections and its place in the rotation.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -477,7 +477,7 @@ pub(super) fn expected_state(
         pools: pools.map(|pool| (pool, BTreeMap::new())).collect(),
         ..ObservedState::default()
     };
-    // Keep the pools of ports and the names of servers where the new HAProxy has them as well.
+    // Keep each port's pool and each server's name, if that pool also exists in the new HAProxy.
     for (port, values) in &observed.ports {
         let has = |name: &&String| {
             name.parse()

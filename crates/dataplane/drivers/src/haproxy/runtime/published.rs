@@ -25,9 +25,9 @@ pub(in crate::haproxy) struct OpenPorts {
 }
 
 impl OpenPorts {
-    /// Closes HAProxy's socket at a port as soon as a container may publish it. The container
-    /// starts within milliseconds, so this cannot wait for a reload, nor for the loop that may be
-    /// busy with one.
+    /// Closes HAProxy's listener on a port as soon as a container may be about to publish that
+    /// port. The container starts within milliseconds, so this cannot wait for a reload, or for the
+    /// reconciliation loop, which may be busy reloading.
     #[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
     pub(in crate::haproxy) async fn release(
         self,

@@ -82,7 +82,8 @@ pub(super) async fn read(session: &mut AdminSession) -> Result<ObservedState, So
     Ok(observed)
 }
 
-/// Reads the map and these pools again. The rest of `observed` stays unchanged.
+/// Rereads HAProxy's port map and the servers of these backend pools. The rest of `observed` stays
+/// unchanged.
 pub(super) async fn read_part(
     session: &mut AdminSession,
     observed: &mut ObservedState,
