@@ -1,7 +1,8 @@
 //! Checks that a container still owns its IP address; see [`AddressOwnership`]. The check needs no
 //! privilege, Docker daemon or agent, takes two system calls, and waits for no kernel lock.
 //!
-//! It must pass after each connect to a private port, and before each datagram sent to one.
+//! The check must pass after each connect to a private port (one reached at a container's
+//! host-local address), and before each datagram sent to such a port.
 
 use std::{
     io::{self, ErrorKind},

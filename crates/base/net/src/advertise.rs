@@ -1,10 +1,15 @@
 //! Selects the advertised address, at which other hosts reach this one. Pure.
 //!
-//! In this order: the configured address; the address that gossip is bound to; a seed that is this
-//! host; the source address towards another seed. Without seeds, or while their names do not
-//! resolve: the address of a network interface, private IPv4 before public IPv4 before global IPv6.
-//! Bridges of container engines and virtual machines are skipped, as they have the same address on
-//! every host.
+//! The first of these that exists is used:
+//! 1. the configured address;
+//! 2. the address that gossip is bound to;
+//! 3. a seed address that belongs to this host;
+//! 4. the source address of the route to another seed;
+//! 5. without seeds, or while their names do not resolve, the address of a network interface:
+//!    private IPv4, then public IPv4, then global IPv6.
+//!
+//! Bridges for containers and virtual machines are skipped, as they have the same address on every
+//! host.
 
 use std::{fmt, net::IpAddr};
 
@@ -58,9 +63,9 @@ pub struct SeedRoute {
     pub source: Option<IpAddr>,
 }
 
-/// Chooses among the addresses of this host. Addresses in `exclude` are never chosen: those of
-/// `SIDECAR_EXCLUDE_IPS`, and the address of services, which is the same on every host. `current`
-/// stays as long as it is as good as any other.
+/// Chooses the address that this host advertises. Never chooses one in `exclude`, which holds
+/// `SIDECAR_EXCLUDE_IPS` and the services' bind address (the same on every host). Keeps `current`
+/// unless another address is better.
 pub fn choose(
     interfaces: &[Interface],
     seeds: &[SeedRoute],

@@ -1,11 +1,13 @@
-//! The "entrance": a separate loopback address at which data planes reach their own agent's API,
+//! The API alias: a separate loopback address at which data planes reach their own agent's API,
 //! when that API is registered as a service instance.
 //!
 //! A proxy connects from this host, so the API would mistake all proxied clients for local
-//! processes. No header can correct that in `tcp` mode, and the agent may not see the HAProxy or
-//! Envoy process. Data planes therefore get another loopback address for the API, and a connection
-//! to that address never counts as local. It uses the API's own port, which no other process can
-//! bind while the agent runs, and it stays the same when a proxy outlives the agent.
+//! processes. A header cannot correct that in `tcp` mode, and the agent may be unable to see the
+//! HAProxy or Envoy process. Data planes therefore connect to the alias, and the API never treats a
+//! connection to the alias as local.
+//!
+//! The alias uses the API's own port, which no other process can bind while the agent runs. It
+//! stays the same across agent restarts, so a proxy that outlives the agent can keep using it.
 
 use std::{
     cell::LazyCell,

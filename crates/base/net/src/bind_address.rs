@@ -1,9 +1,9 @@
 //! The address at which clients of this host reach services.
 //!
-//! Services are reached at `192.168.168.168:<ServicePort>` on every host: an address that is not
-//! routed, which containers on a bridge reach through their host. Some interface must have it; this
-//! module adds it to the loopback interface if none has. On Linux it does so by netlink; elsewhere
-//! it only returns the command.
+//! On every host, clients reach services at `192.168.168.168:<ServicePort>`. That address is not
+//! routed between hosts; containers on a bridge reach it through their own host. If no interface
+//! has the address, this module adds it to the loopback interface by netlink. On systems other than
+//! Linux it only returns the command that adds it.
 //!
 //! The address is never removed: an agent that stops cannot know which other programs use it
 //! (another agent, HAProxy or Envoy on this host, established connections).
@@ -42,8 +42,9 @@ pub fn prepare_for_plane(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem
 /// reports that it is missing. Also reports `startup_problem`, from [`prepare_for_plane`]. Never
 /// returns.
 ///
-/// Any address on loopback is restored, because an earlier agent may have added it. One that was
-/// ever seen on another interface is not: it may have moved to another host.
+/// The address is restored even if this agent did not add it, because an earlier agent may have. It
+/// is not restored if it was ever seen on an interface other than loopback, as it may have moved to
+/// another host.
 pub async fn maintain(bind: IpAddr, startup_problem: Option<Problem>) {
     let mut may_restore = is_on_loopback(bind);
     let mut reporter = Reporter::default();

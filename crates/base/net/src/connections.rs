@@ -2,8 +2,9 @@
 //! cover the clients of all hosts, versions and data planes. Linux only; elsewhere nothing is
 //! known.
 //!
-//! The host has no socket for a connection to a port that an engine publishes by NAT. It is only in
-//! the table of the container, which needs a visible process of that container.
+//! If Docker publishes a port by NAT, the host has no socket for connections to it. They appear
+//! only in the container's socket table, which can be read only if a process of that container is
+//! visible.
 
 #[cfg(target_os = "linux")]
 mod tables;

@@ -114,7 +114,7 @@ impl Pass {
     /// Length in bytes.
     pub const BYTES: usize = 16;
 
-    /// Returns the pass of a host for a key.
+    /// Computes the proof that the host with this fingerprint has `key`.
     pub fn new(key: &TunnelKey, host: Fingerprint) -> Self {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &key.0);
         let tag = hmac::sign(&key, &[PASS_LABEL, &host.0].concat());
@@ -122,7 +122,7 @@ impl Pass {
     }
 }
 
-/// Returns whether one of a host's passes is for this key.
+/// Returns whether one of the proofs (`passes`) that a host presented shows that it has this key.
 pub fn has_pass(host: Fingerprint, passes: &[Pass], key: &TunnelKey) -> bool {
     let expected = Pass::new(key, host);
     passes.iter().any(|pass| pass.0.ct_eq(&expected.0).into())

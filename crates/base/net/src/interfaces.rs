@@ -65,7 +65,7 @@ pub fn reachability(interface: &Interface, all: &[Interface]) -> Reachability {
 /// Returns whether only this host's containers are on the link of `interface`, one of `all`. `host`
 /// is this host's address in the cluster.
 ///
-/// Container engines attach containers with veth pairs, either on a bridge or with a route to each
+/// Container runtimes attach containers with veth pairs, either on a bridge or with a route to each
 /// pair (Calico, Cilium). If the host is itself a container, its uplinks are veth pairs too, but
 /// those have the host's address or a subnet.
 pub fn leads_to_containers(interface: &Interface, all: &[Interface], host: Option<IpAddr>) -> bool {

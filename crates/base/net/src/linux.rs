@@ -1,7 +1,7 @@
 //! Linux-only APIs of the kernel and of systemd. Portable modules live elsewhere.
 //!
-//! `netlink` encodes the messages. `rtnetlink` uses them for interfaces and routes, `sock_diag` for
-//! sockets, and `nft` for the packet filter.
+//! The `netlink` module encodes netlink messages. Three modules build on it: `rtnetlink` for
+//! interfaces and routes, `sock_diag` for sockets, and `nft` for the packet filter.
 
 pub mod bridge_client;
 pub(crate) mod bridge_port;

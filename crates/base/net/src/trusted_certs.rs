@@ -1,10 +1,12 @@
 //! Verifies servers against trusted certificates, as OpenSSL, `curl --cacert` and kubectl do.
 //!
-//! rustls follows the rules for public certificates, which private ones often break although they
-//! work with all other programs on the host. So this module also accepts a server whose own
-//! certificate is in the trust store, whatever its CA flag and issuer, and version 1 certificates,
-//! as `openssl x509 -req` creates them. For health checks it also matches the host against the
-//! common name. rustls verifies everything else, and does not check whether a CA has expired.
+//! rustls enforces the rules for public certificates. Private certificates often break those rules,
+//! yet work with all other programs on the host. This module therefore also accepts:
+//! - a server whose own certificate is in the trust store, whatever its CA flag and issuer;
+//! - X.509 version 1 certificates, as `openssl x509 -req` creates them;
+//! - for health checks, a host name that matches the certificate's common name.
+//!
+//! rustls verifies everything else. It does not check whether a CA has expired.
 
 use std::{
     env,

@@ -14,7 +14,7 @@ use crate::{
     socket_table::{CLOSE_WAIT, ESTABLISHED, FIN_WAIT_1, LISTEN, SYN_RECEIVED, SocketEntry},
 };
 
-/// Container engine processes that hold a published port open, although connections bypass them.
+/// Docker and Podman processes that hold a published port open, although connections bypass them.
 const PORT_HOLDERS: [&str; 3] = ["docker-proxy", "dockerd", "conmon"];
 /// Lengths of a full container ID, and of the short ID used in catalog records.
 const CONTAINER_ID_CHARS: usize = 64;

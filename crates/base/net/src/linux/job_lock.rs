@@ -1,9 +1,9 @@
 //! Protocol between a job's lock container and the agent on its host: one request and one reply per
 //! connection.
 //!
-//! The socket is in the same directory, and of the same type, as that of the
-//! [stand-ins](super::stand_in). The container's image outlives upgrades of the agent, so every
-//! later agent has to accept these messages.
+//! The Unix socket has the same directory and type as the one for [stand-ins](super::stand_in), the
+//! placeholder containers that carry a service's name. The lock container's image outlives upgrades
+//! of the agent, so every later agent has to accept these messages.
 //!
 //! A stand-in that has received its stop signal uses the same protocol to ask whether it may exit.
 
@@ -30,7 +30,8 @@ pub struct LockRequest {
     pub dependencies: Vec<String>,
 }
 
-/// A request from a lock container or stand-in to the agent.
+/// A request to the agent from a job's lock container, or from a stand-in (a placeholder container
+/// that carries a service's name).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AgentQuery {
     Lock(LockRequest),

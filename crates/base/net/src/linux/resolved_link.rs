@@ -1,10 +1,12 @@
 //! Registration of a DNS zone with systemd-resolved.
 //!
-//! resolved treats all global name servers as equivalent, and accepts "no such name" from any of
-//! them. Only the servers of an interface can have a zone of their own, and the loopback interface
-//! does not count. So the zone gets an interface. Its settings go into the file that resolved reads
-//! when it first sees an interface, as Debian's ifupdown does it. Unlike a call over D-Bus, this
-//! also works if resolved starts later.
+//! systemd-resolved treats all global name servers as equivalent, and accepts "no such name" from
+//! any of them. A name server can be limited to one zone only if it belongs to an interface other
+//! than loopback. This module therefore creates a dummy interface for the zone.
+//!
+//! The interface's DNS settings go into the file that resolved reads when it first sees an
+//! interface, as with Debian's ifupdown. Unlike a D-Bus call, this also works if resolved starts
+//! later.
 
 use std::{
     fs, io,

@@ -1,5 +1,5 @@
-//! Protocol between a stand-in and the proxy on its host: packets of space-separated text on a Unix
-//! socket.
+//! Protocol between a stand-in (a placeholder container that carries a service's name) and the
+//! proxy on its host: packets of space-separated text on a Unix socket.
 //!
 //! The stand-in sends a hello. The proxy then requests one port at a time, and reports the state of
 //! the service. Either side ends the session by shutting down its write half.
@@ -32,7 +32,8 @@ pub const PORTS_MAX: usize = 256;
 /// Reason in [`Message::Refused`] for a port that `sidecar connect` was not asked to open. This is
 /// not an error.
 pub const NOT_REQUESTED: &str = "it is not asked for";
-/// Capability token in a hello. Older proxies skip it as they would an invalid port.
+/// Token with which a stand-in's hello message says that it supports `Close`. Older proxies skip
+/// it, as they would an invalid port.
 const CAN_CLOSE: &str = "can-close";
 /// Prefix of a token that names a partner (a service that shares a host name), in a hello and on a
 /// stand-in's command line.

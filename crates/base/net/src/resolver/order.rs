@@ -1,6 +1,6 @@
-//! The order of a name's addresses: destination address selection of RFC 6724, section 6. Its rules
-//! 3, 4 and 7 need information that only mobile and tunnelling hosts have, and rule 9 would send
-//! all clients of a network to one server.
+//! Sorts the resolved addresses of a name by the destination address selection of RFC 6724, section
+//! 6. Four of its rules are left out. Rules 3, 4 and 7 need information that only mobile and
+//! tunnelling hosts have, and rule 9 would send all clients of a network to one server.
 
 use std::{
     cmp::Reverse,

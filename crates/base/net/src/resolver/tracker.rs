@@ -24,7 +24,7 @@ const LOOKUPS_MAX: usize = 32;
 pub struct NameTracker {
     resolver: Resolver,
     interval: Duration,
-    /// An address of the preferred family.
+    /// Any address of the preferred family (IPv4 or IPv6); only its family matters.
     family: Option<IpAddr>,
     names: BTreeMap<String, TrackedName>,
     slots: Arc<Semaphore>,
@@ -34,7 +34,7 @@ pub struct NameTracker {
 
 #[derive(Debug)]
 struct TrackedName {
-    /// The selected address: one of `listed`, or the one that was known before the first lookup.
+    /// The selected address: one of `resolved`, or the one that was known before the first lookup.
     address: Option<IpAddr>,
     /// Result of the last successful lookup.
     resolved: Vec<IpAddr>,
