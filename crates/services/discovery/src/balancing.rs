@@ -1,4 +1,5 @@
-//! The settings `Sticky`, `SidecarBackup` and `OnUnhealthy`, which all sources have. Pure.
+//! The load-balancing settings `Sticky`, `SidecarBackup` and `OnUnhealthy`, which every discovery
+//! source supports. Pure.
 
 use catalog::{Port, ProxyMode, Service, Sticky, Tags};
 

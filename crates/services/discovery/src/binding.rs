@@ -1,7 +1,7 @@
 //! Published TCP ports of containers, and the container endpoints behind them. Pure.
 //!
-//! A port number is valid only at the addresses of its own binding: Docker 20.10 and later may
-//! publish one container port under different numbers for IPv4 and IPv6.
+//! A host port number is only meaningful together with the host address on which it is published.
+//! Docker 20.10 and later may publish one container port under different numbers for IPv4 and IPv6.
 
 use std::net::{IpAddr, SocketAddr};
 

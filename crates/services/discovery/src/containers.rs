@@ -2,7 +2,8 @@
 //! Pure.
 //!
 //! Docker reuses a stopped container's IP address immediately, and traffic is attributed seconds
-//! after it happened. Each address therefore keeps a history of leases.
+//! after it happened. Each address therefore has a history of *leases*: the periods during which a
+//! container held it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

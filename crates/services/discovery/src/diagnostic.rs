@@ -68,9 +68,10 @@ pub struct TroubleshootingHints {
     pub command: String,
     /// Whether it is a container that was started less than a minute ago.
     pub is_new: bool,
-    /// Whether its source reports a restart loop, which explains any failure of its check.
+    /// Whether the discovery source reports a restart loop for the instance. That explains any
+    /// failure of its health check.
     pub is_restarting: bool,
-    /// Whether its source reports ports that this host cannot reach, which explains a check that
-    /// cannot run.
+    /// Whether the discovery source reports that this host cannot reach some of the instance's
+    /// ports. That explains a health check that cannot run.
     pub is_unreachable: bool,
 }

@@ -34,7 +34,7 @@ use sys::text::invisible::is_invisible;
 /// Source of an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SourceName {
-    /// The Docker engine's API.
+    /// The Docker daemon's API.
     Docker,
     /// The API of a Kubernetes cluster.
     Kubernetes,
@@ -336,7 +336,7 @@ pub type SourceSender = tokio::sync::mpsc::Sender<(SourceName, SourceEvent)>;
 /// Settings of the sources.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Address of the Docker engine.
+    /// Address of the Docker daemon.
     pub docker: docker::EngineEndpoint,
     /// Rule for the names of containers' services.
     pub docker_naming: docker::Naming,
@@ -357,8 +357,8 @@ pub struct Settings {
     pub has_gossip_key: bool,
     /// Receives the status of the sources.
     pub status_tx: watch::Sender<Sources>,
-    /// Receives the ports that containers of this host publish, and the namespaces of isolated
-    /// ones.
+    /// Receives the ports that this host's containers publish, and the network namespaces of
+    /// containers that the host cannot reach directly.
     pub host_tx: watch::Sender<LocalHost>,
     /// Receives the jobs of Compose projects.
     pub jobs_tx: watch::Sender<docker::jobs::Jobs>,

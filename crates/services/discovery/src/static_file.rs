@@ -1,10 +1,13 @@
-//! Services from a static file: databases on this host, and machines without a sidecar.
+//! Discovery source for services listed in a static file, such as databases on this host and
+//! machines without a sidecar.
 //!
-//! The file is read as a whole or not at all: while it is missing or invalid, its last valid
-//! content stays in effect. It is polled every second, which works where notifications do not: bind
-//! mounts, symlink swaps, overlays. A reload reads it at once. `schema` has the JSON's shape; its
-//! names and defaults are Go Sidecar's, except that an absent type means `tcp`, an absent mode
-//! `http`, and that identities are stable.
+//! The file is applied as a whole or not at all: while it is missing or invalid, its last valid
+//! content stays in effect. It is polled every second, because file notifications fail with bind
+//! mounts, symlink swaps and overlays. A reload reads it at once.
+//!
+//! The `schema` module parses the JSON. Field names and defaults are those of Go Sidecar, with
+//! three differences: a missing port type means `tcp`, a missing proxy mode means `http`, and
+//! instance IDs are stable across restarts.
 
 mod dns_name;
 mod dns_names;
@@ -270,10 +273,11 @@ pub fn is_static_record(record: &Service) -> bool {
     record.id == stable_id(record)
 }
 
-/// The ID of a record: the same after every restart, and when other entries come and go. 12 hex
-/// digits: FNV-1a (64 bits, folded to 48) over host, name, image, ports and eight zero bytes, each
-/// text followed by a byte that no text contains. Peers see the ID: changing the algorithm renames
-/// every static service of a cluster.
+/// Computes a record's ID, which stays the same across restarts and when other entries change.
+///
+/// The ID has 12 hex digits: a 64-bit FNV-1a hash, folded to 48 bits, over host, name, image, ports
+/// and eight zero bytes. Each text is terminated by a byte that no text contains. Other hosts see
+/// the ID, so changing the algorithm renames every static service of a cluster.
 fn stable_id(service: &Service) -> String {
     let mut bytes = Vec::new();
     let mut add = |part: &[u8]| bytes.extend_from_slice(part);
@@ -376,8 +380,9 @@ impl StaticFileWatcher {
         }
     }
 
-    /// Announces new addresses until the file changes. Returns whether a reload was the cause. An
-    /// error means that the receiver is closed.
+    /// Announces address changes of the file's DNS names, until the file changes or a reload is
+    /// requested. Returns whether it was a reload. An error means that the event receiver is
+    /// closed.
     async fn follow_names_until_edit(&mut self, watcher: &mut FileWatcher) -> Result<bool, ()> {
         let mut edit = std::pin::pin!(watcher.changed());
         loop {

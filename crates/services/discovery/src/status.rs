@@ -17,8 +17,8 @@ use tokio::sync::watch;
 
 use crate::{CallerIndex, Instance, SourceName};
 
-/// Maximum number of diagnostics per subject (more are only counted), and of subjects with
-/// diagnostics.
+/// Maximum number of diagnostics per subject (a container, pod or file), and maximum number of
+/// subjects with diagnostics. Further diagnostics of a subject are only counted.
 const DIAGNOSTICS_MAX: usize = 32;
 const SUBJECTS_MAX: usize = 10_000;
 /// Maximum number of subjects per source whose problems are logged and registered, so that other
@@ -47,15 +47,17 @@ pub struct Sources {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "Source")]
 pub struct SourceStatus {
-    /// One stable word, for programs: `listing`, `mark_following`, `unreachable` or `invalid`.
+    /// The state, as a stable machine-readable value: `listing`, `following`, `unreachable` or
+    /// `invalid`.
     pub state: String,
-    /// Start of this state, RFC 3339.
+    /// When the source entered this state, RFC 3339.
     pub since: String,
-    /// The error, for people; `None` without one.
+    /// The current error, as human-readable text; `None` if there is none.
     pub trouble: Option<String>,
-    /// Number of its instances, or the last known number.
+    /// Number of the source's instances, or the last known number.
     pub instances: usize,
-    /// Time until which these stay although the source does not answer, RFC 3339; `None` while it does.
+    /// While the source is unreachable, the time until which its instances stay announced, RFC
+    /// 3339; `None` while it responds.
     pub held_until: Option<String>,
 }
 
@@ -72,14 +74,14 @@ impl SourceStatus {
     }
 }
 
-/// The remarks about a container, a pod or a file.
+/// The diagnostics about one container, pod or file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Remarked {
-    /// Name of its source.
+    /// Name of the discovery source.
     pub source: String,
-    /// Its name.
+    /// Name of the container, pod or file.
     pub subject: String,
-    /// The remarks, as sentences.
+    /// The diagnostics, as sentences.
     pub remarks: Vec<String>,
 }
 

@@ -62,7 +62,8 @@ pub async fn run(
     shutdown: CancellationToken,
 ) {
     if !sources.contains(&SourceName::Static) {
-        // Nothing would refresh the addresses that the previous agent stored.
+        // Drop the addresses that the previous agent stored for the static file's DNS names:
+        // without that source, nothing would refresh them.
         let host_tx = &settings.host_tx;
         host_tx.send_if_modified(|host| !std::mem::take(&mut host.static_addresses).is_empty());
     }

@@ -1,7 +1,8 @@
 //! Labels that Compose gives its containers, and their meaning for services. Pure.
 //!
-//! An image that was committed from a container of `docker compose run` inherits its label. Its
-//! containers are announced only with `-l com.docker.compose.oneoff=False`.
+//! Containers of `docker compose run` have the one-off label and are not announced. An image
+//! committed from such a container inherits that label. To announce containers of that image, start
+//! them with `-l com.docker.compose.oneoff=False`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +17,8 @@ pub const PROJECT: &str = "com.docker.compose.project";
 pub const SERVICE: &str = "com.docker.compose.service";
 /// The directory of the first Compose file.
 pub const WORKING_DIRECTORY: &str = "com.docker.compose.project.working_dir";
-/// Entries such as `migrate:service_completed_successfully:false`, with commas between them.
+/// Label with the service's dependencies: comma-separated entries such as
+/// `migrate:service_completed_successfully:false`.
 const DEPENDS_ON: &str = "com.docker.compose.depends_on";
 /// Identifies containers created by Compose. The project label is not enough, because containers
 /// also inherit it from an image that Compose built.
@@ -35,9 +37,9 @@ pub fn is_one_off(container: &Container) -> bool {
     value.is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }
 
-/// Whether `run --use-aliases` gave a one-off container its service's name as a network alias. Tool
-/// services are excluded: callers reach them without a stand-in, through an alias in the override
-/// file.
+/// Whether `run --use-aliases` gave a one-off container its service's name as a network alias.
+/// Always false for tool services (those meant for `docker compose run`): callers reach them
+/// without a stand-in, through an alias in the override file.
 pub(super) fn has_service_alias(container: &Container, aliases: &[String]) -> bool {
     let service = container.label(SERVICE).unwrap_or_default();
     aliases.iter().any(|alias| alias == service)
@@ -89,8 +91,9 @@ pub(super) fn required_jobs(container: &Container) -> impl Iterator<Item = Strin
     })
 }
 
-/// A warning for each service with containers of several projects, as when staging runs beside
-/// production from one file. `containers` has the service and the project of each.
+/// Returns a warning for each service that has containers in several Compose projects, as when
+/// staging and production run side by side from one file. `containers` holds the service name and
+/// project name of each container.
 pub(super) fn shared_service_warnings<'a>(
     containers: impl IntoIterator<Item = (&'a str, &'a str)>,
 ) -> Vec<Problem> {

@@ -1,8 +1,9 @@
 //! Computes the label and port changes that fix all configuration errors of a container. Pure.
 //!
-//! One error can hide another: once a misspelt `HealthCheck` is fixed it may lack arguments, and
-//! those may need the ServicePort of another wrong label. Errors are therefore fixed one at a time
-//! on a copy of the container, health check errors last.
+//! One error can hide another. For example, fixing a misspelt `HealthCheck` label may reveal that
+//! the check has no arguments. The arguments may in turn need a ServicePort whose label is also
+//! wrong. Errors are therefore fixed one at a time on a copy of the container, with health check
+//! errors last.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -117,7 +118,7 @@ impl Correction {
     }
 }
 
-/// The changes, as the end of a sentence about the container.
+/// Describes the changes in words, to complete a sentence about the container.
 impl fmt::Display for Correction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let labels = self.labels.iter().map(|(label, value)| match value {

@@ -17,12 +17,13 @@ use crate::parse_bool;
 /// Maximum number of containers, and of volumes.
 const ENTRIES_MAX: usize = 256;
 
-/// What the engines of a cluster have of one project.
+/// The containers and volumes of one Compose project, on all hosts of the cluster.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Inventories {
-    /// Those of the members that have answered.
+    /// The inventory of each host that responded.
     pub hosts: Vec<Inventory>,
-    /// Hosts that are dead or silent, whose engine is, or whose agent is older than 0.6.0.
+    /// Hosts without an inventory: the host or its Docker daemon is down or did not respond, or its
+    /// agent is older than 0.6.0.
     pub unanswered: Vec<String>,
 }
 
@@ -32,8 +33,8 @@ impl Inventories {
         self.hosts.iter().find(|inventory| inventory.host == host)
     }
 
-    /// Adds a host's response. The hosts stay sorted, so that a repeated command names the same
-    /// one.
+    /// Adds a host's response, or `None` if it gave none. The hosts stay sorted by name, so that a
+    /// repeated command reports the same host.
     pub fn add(&mut self, host: String, answer: Option<Inventory>) {
         match answer {
             Some(inventory) => {
@@ -45,17 +46,20 @@ impl Inventories {
     }
 }
 
-/// The traces of a project's data on one host.
+/// The services and volumes on one host that may hold data of a project.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Inventory {
     /// Name of the host.
     pub host: String,
-    /// The services that may have stored data: first by their containers, then by the host's choice.
+    /// The services that may have stored data: first those found by their containers, then those
+    /// recorded in the host's stored placement.
     pub services: Vec<DataService>,
-    /// On a host without a choice, the names of the volumes that Compose has created.
+    /// Names of the volumes that Compose created for the project. Only set if the host has no
+    /// stored placement.
     pub volumes: Vec<String>,
-    /// The services that the host's choice runs, including those that have ended.
+    /// The services that the stored placement assigns to this host, including those that have
+    /// exited.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub chosen: Vec<String>,
 }
@@ -97,7 +101,7 @@ pub async fn take_inventory(
     Ok(inventory)
 }
 
-/// Returns the [identity](docker::Info::identity) of an engine.
+/// Returns the [identity](docker::Info::identity) of a Docker daemon.
 ///
 /// # Errors
 /// Fails if the Docker daemon does not respond.

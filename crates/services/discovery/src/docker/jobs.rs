@@ -1,4 +1,5 @@
-//! Tracks the containers of Compose jobs, to support the jobs' locks.
+//! Tracks the containers of Compose jobs (services that run to completion, such as migrations), so
+//! that a job's lock can follow whether it is running.
 //!
 //! A job may exit before any listing shows it running, and `docker compose run --rm` removes its
 //! container. Starts are therefore counted from Docker's events.

@@ -1,10 +1,14 @@
 //! Converts containers to service instances. Name, health check and proxy mode come from the
 //! labels; the `ports` module provides the ports. Pure.
 //!
-//! The rules are those of Go Sidecar's labels, with these differences: a published port is
-//! announced only with an address of its own binding, duplicate ports are merged, a container can
-//! be announced by its own address, a labelled port needs no publication, and labels without effect
-//! or with dangerous values are reported with a remedy (`remedy`, `typos`, `variables`).
+//! Labels mean the same as in Go Sidecar, with these differences:
+//!
+//! - A published port is only announced at a host address on which Docker publishes it.
+//! - Duplicate ports are merged.
+//! - A container can be announced at its own IP address, with the `SidecarNetwork` label.
+//! - A port with a `ServicePort_` label does not have to be published.
+//! - Labels that have no effect or a dangerous value are reported with a suggested fix. The
+//!   submodules `remedy`, `typos` and `variables` detect such errors.
 
 mod ports;
 mod remedy;
@@ -202,7 +206,8 @@ pub(super) fn is_named(instance: &Instance) -> bool {
 /// Converts a container to the instance to announce, with warnings about its configuration.
 pub(super) fn map_container(container: &Container, context: MappingContext<'_>) -> MappedContainer {
     let mut warnings = Vec::new();
-    // A restarting container has no ports to map. The watcher announces its crash.
+    // A restarting container has no ports to map. The Docker watcher announces it as crashed
+    // instead.
     if is_hidden(container) || container.is_restarting() {
         return MappedContainer {
             instance: None,
@@ -213,7 +218,8 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
     // warnings.
     warnings.extend(misspelt_labels(container, context).take(WARNINGS_MAX));
     let mut ports = ports::ports(container, context.advertise_ip, &mut warnings);
-    // Other hosts reach a port at a loopback address only through a tunnel, which needs a key.
+    // Other hosts can only reach a port on a loopback address through a tunnel, and tunnels need a
+    // gossip key.
     if context.has_gossip_key {
         ports.add_tunnels_to_loopback();
     }
@@ -278,8 +284,9 @@ fn build_service(
         locality: locality(container, warnings),
         traits,
     };
-    // `any` is the default and is not stored in the record. But callers prefer their own host's
-    // instance on a loopback address, unless the label explicitly says `any`.
+    // `Locality=any` is the default and is not stored as a policy. An explicit `any` still matters:
+    // without it, callers prefer their own host's instance if that is published on a loopback
+    // address.
     let locality = container.label(LOCALITY).unwrap_or_default();
     let mut announced = service.port_list().iter();
     if locality.trim().eq_ignore_ascii_case("any") && announced.any(Port::is_tunnel_to_loopback) {
@@ -487,8 +494,8 @@ fn container_port(suffix: &str) -> Option<u16> {
     (port != 0 && port.to_string() == suffix).then_some(port)
 }
 
-/// Returns the URL at which the container receives events: that of the TCP port whose ServicePort
-/// the `SidecarListener` label names.
+/// Returns the URL of the container's webhook for cluster changes. The `SidecarListener` label
+/// selects the webhook's TCP port by its ServicePort.
 fn event_listener_url(
     container: &Container,
     service: &Service,

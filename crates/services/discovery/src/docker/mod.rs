@@ -1,21 +1,28 @@
 //! Discovery source for the containers of the local Docker daemon.
 //!
-//! The `watcher` subscribes to Docker's events, lists the containers, then applies the events. It
-//! lists again every 30 s and after every reconnect, in case an event was lost. While the daemon is
-//! unreachable, its containers stay announced until the kernel shows that they have exited
-//! (`watcher::address_ownership`), a new daemon starts (`watcher::restart`) or the hold time
-//! expires. An event takes precedence over a listing, which may be older (`watcher::tracked`). If
-//! an event does not carry the changed data, the container is refreshed shortly afterwards
-//! (`rechecks`).
+//! The `watcher` module subscribes to Docker's events, lists the containers, then applies the
+//! events. It lists them again every 30 s and after every reconnect, in case an event was lost. An
+//! event takes precedence over a listing, which may be older (`watcher::tracked`). If an event does
+//! not carry the changed data, the container is fetched again shortly afterwards (`rechecks`).
 //!
-//! `published` tracks the ports that containers publish, including stopped containers, for this
-//! host's proxy. `observation` and `watcher::sockets` track the ports on which project containers
-//! listen. `jobs` tracks Compose jobs, for their locks. `inventory` lists a project's data on this
-//! host, and `images` the images that its services run. `stand_in_callers` decides when a stand-in
-//! may exit. `watcher::callers` and `control_groups` identify the containers that call services.
+//! While the daemon is unreachable, its containers stay announced until one of these happens: the
+//! kernel shows that they have exited (`watcher::address_ownership`), a new daemon starts
+//! (`watcher::restart`), or the configured hold time expires.
 //!
-//! `labels` interprets a container's labels, and `correction` and `run_command` suggest fixes for
-//! them. The HTTP client and Docker's JSON types are in the crate `docker`.
+//! The other main modules:
+//!
+//! - `published` tracks the host ports that containers publish, including stopped containers, for
+//!   this host's proxy.
+//! - `observation` and `watcher::sockets` track the ports on which project containers listen.
+//! - `jobs` tracks Compose jobs, for their locks.
+//! - `inventory` lists a project's data on this host.
+//! - `images` lists the images that project services run.
+//! - `stand_in_callers` decides when a stand-in may exit.
+//! - `watcher::callers` and `control_groups` identify the containers that call services.
+//! - `labels` interprets a container's labels.
+//! - `correction` and `run_command` suggest fixes for wrong labels.
+//!
+//! The HTTP client and Docker's JSON types are in the crate `docker`.
 
 mod bridges;
 mod clients;

@@ -1,10 +1,11 @@
 //! Detects the ports on which a container's processes listen.
 //!
-//! No event reports a new port, so the container is polled. A poll reads its socket counters, and
-//! reads the expensive socket tables only if the counters changed. That misses one port replacing
-//! another; connection tests and [`ForcedReads`] cover this case.
+//! No event reports a new port, so the container is polled. A poll reads the container's socket
+//! counters, and only reads the expensive socket tables if the counters changed. The counters stay
+//! equal if one port closes and another opens. Connection tests and [`ForcedReads`] cover this
+//! case.
 //!
-//! An observed port never displaces a declared one.
+//! A port that is only observed never displaces a port that the container exposes or publishes.
 
 use std::{
     collections::BTreeSet, net::SocketAddr, ops::RangeInclusive, sync::LazyLock, time::Duration,
@@ -181,8 +182,8 @@ impl SocketObserver {
             server_ports(&sockets).into_iter().partition(is_confirmed);
         if !unconfirmed.is_empty() {
             self.counts = None;
-            // Poll early only once in a row, since a busy DNS resolver always has unconfirmed
-            // ports.
+            // Schedule an early poll to confirm new UDP ports, but not twice in a row: a busy DNS
+            // resolver always has unconfirmed ports.
             if self.unconfirmed.is_empty() {
                 self.due_at = now + START_INTERVAL;
             }

@@ -1,6 +1,6 @@
-//! The placement of a Compose project (which of its services run on this host), as
-//! `sidecar compose` stores it in Docker, and the containers that the placement does not cover.
-//! Pure.
+//! The *placement* of a Compose project says which of its services run on this host. This module
+//! decodes the placements that `sidecar compose` stores in Docker, and finds the containers that
+//! they do not cover. Pure.
 //!
 //! The placement is stored as a label on an empty volume. A volume outlives the project's directory
 //! and containers, needs no permissions beyond those of Compose, and changes no container. Labels
@@ -53,8 +53,8 @@ pub struct PlacementBody {
     /// File name of the project's first Compose file. Other Compose files in the same directory get
     /// the same project name by default.
     pub file: String,
-    /// Whether the user named the project explicitly, which rules out that it is part of another
-    /// project under a wrong default name.
+    /// Whether the user named the project explicitly. If so, it cannot be part of another project
+    /// that got a different default name by mistake.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_explicit_name: bool,
     /// Services that run on this host.
@@ -82,15 +82,16 @@ pub struct PlacementBody {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct DataService {
-    /// Its name in the Compose file.
+    /// The service's name in the Compose file.
     pub service: String,
-    /// Whether its container runs, is paused, or waits for a restart.
+    /// Whether the service's container is running, paused, or waiting to restart.
     pub is_running: bool,
-    /// The start of that container if it runs, or else its end; null without one.
+    /// When the service's container started, if it is running, or else when it exited. Null if
+    /// there is no container.
     pub last_run: Option<Timestamp>,
-    /// The paths at which it has volumes for data.
+    /// The paths at which the service mounts data volumes.
     pub volume_paths: Vec<String>,
-    /// The same for directories of the host.
+    /// The paths at which the service bind-mounts data directories of the host.
     pub directory_paths: Vec<String>,
 }
 
@@ -185,9 +186,9 @@ impl Projects {
         self.containers.remove(id);
     }
 
-    /// Drops services that were removed from the project from the list that a container announces.
-    /// The container's label is then outdated, and would make a new host mistake the project for a
-    /// different one.
+    /// Removes services that have left the project from the list of project services in a
+    /// container's record. That list comes from a label, which is outdated after such a removal. A
+    /// new host would then mistake the project for a different one.
     pub(super) fn drop_removed_services(&self, container: &Container, traits: &mut Tags) {
         if let Some(choice) = self.placement_of(container) {
             traits.retain_project_services(|name| choice.has_data.contains_key(name));
@@ -358,9 +359,11 @@ impl MultiHostProject<'_> {
     }
 
     /// If `container` is a stand-in that is still waiting for its service, returns that service's
-    /// name and all services of the project. A stand-in with a health check is `starting` until its
-    /// service is first routed. One without a check may be meant to have no service, so it only
-    /// counts if the service is stateful.
+    /// name and all services of the project.
+    ///
+    /// A stand-in with a health check is `starting` until its service first gets a route. A
+    /// stand-in without a check may intentionally have no service behind it, so it only counts as
+    /// waiting if the service is stateful.
     fn pending_service(&self, container: &Container) -> Option<(String, BTreeSet<String>)> {
         let name = container.label(project::STAND_IN)?;
         let service = name.rsplit('/').next()?;

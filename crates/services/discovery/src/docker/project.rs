@@ -22,7 +22,7 @@ pub const DATA: &str = "SidecarData";
 pub const ACCEPTED_COPY: &str = "copy";
 /// Label of a stand-in, with the name of its service.
 pub const STAND_IN: &str = "SidecarStandIn";
-/// Label of a service whose ports a stand-in publishes.
+/// Label of a service whose ports are published on the host by a stand-in (a forwarding container).
 pub const INGRESS: &str = "SidecarIngress";
 /// Label of a service that the containers of its host call without a stand-in.
 pub const DIRECT: &str = "SidecarDirect";
@@ -34,7 +34,8 @@ pub const SNAPSHOT: &str = "SidecarPrevious";
 /// Label of a container that forwards a service's temporary address. The value is the Compose
 /// project and service, as in `shop/web`.
 pub const FORWARDER: &str = "SidecarForwarder";
-/// Maximum number of named ports of a container. Each takes a socket in every stand-in.
+/// Maximum number of a container's named ports (the ports that stand-ins forward to). Each needs a
+/// socket in every stand-in.
 pub const PORTS_MAX: usize = 128;
 
 /// Host-specific system directories, in which no application keeps its data.
@@ -76,8 +77,9 @@ pub(super) fn stand_in_service(container: &Container) -> Option<&str> {
     (container.is_running() && container.first_argument() == Some("stand-in")).then_some(service)
 }
 
-/// Whether the container's ports are named ports, which stand-ins forward to. That needs a network
-/// of its own, as does a name in Docker's DNS.
+/// Whether stand-ins forward to the container's ports. The container must be part of a multi-host
+/// project, and must not use the `host` or `none` network. Docker's DNS does not resolve such
+/// containers either.
 pub(super) fn has_named_ports(container: &Container) -> bool {
     name(container).is_some()
         && container

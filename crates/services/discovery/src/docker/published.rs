@@ -4,10 +4,11 @@
 //! The same configuration shows whether a container uses host networking, before it makes its first
 //! connection.
 //!
-//! A published port may also be a ServicePort. Unless BPF steers that port, the proxy only releases
-//! it shortly after the container is created. The container's first start can therefore fail, and
-//! with Podman always does. If the agent lacks `CAP_NET_ADMIN`, all clients on the host reach this
-//! container directly, without load balancing or draining.
+//! A container may publish a port number that is also a ServicePort. Unless the proxy intercepts
+//! that port with BPF, it has bound the port, and only releases it shortly after the container is
+//! created. The container's first start can therefore fail, and with Podman always does. If the
+//! agent lacks `CAP_NET_ADMIN`, all clients on the host reach this container directly, without load
+//! balancing or draining.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -15,8 +15,8 @@ const CHAIN_MAX: usize = 8;
 pub(super) enum ContainerNetwork<'a> {
     /// The container's own network, or the host's.
     Own,
-    /// The network of the last of these containers. Each uses the network of the next; there is at
-    /// least one.
+    /// The network of another container. The list is a non-empty chain in which each container uses
+    /// the network of the next; the last one owns it.
     Shared(Vec<&'a Container>),
     /// The network of a container that is not listed as running, by its full ID.
     Absent(&'a str),

@@ -1,14 +1,15 @@
-//! Decides whether a stand-in must keep running after its stop signal, because containers that are
-//! still shutting down may call its service.
+//! Decides whether a stand-in (a container that forwards connections to a service) must keep
+//! running after its stop signal. Other containers may still call the service while they shut down.
 //!
-//! A Docker daemon that shuts down signals all containers at once. By then it accepts no new
-//! requests, but still writes to open event streams. The watcher drops its stream when a request
-//! fails, so this module opens its own on hosts with a stand-in.
+//! When the Docker daemon shuts down, it signals all containers at once. It then accepts no new
+//! requests, but still writes to open event streams. The Docker watcher drops its stream when a
+//! request fails, so this module opens a separate stream on hosts that have a stand-in.
 //!
-//! While the daemon is up, its events do not distinguish a stop from a restart. During
-//! `docker compose restart`, a stand-in that waited would restart last, and could lose the address
-//! that its restarted callers have already resolved. So it only waits if a `docker stop` on this
-//! host names both the stand-in and a caller, as `docker stop $(docker ps -q)` does.
+//! While the daemon is up, its events do not distinguish a stop from a restart. Waiting would be
+//! harmful during `docker compose restart`: the stand-in would restart last, and could lose the IP
+//! address that its restarted callers have already resolved. With a running daemon, a stand-in
+//! therefore only waits if a `docker stop` on this host names both it and a caller, as `docker stop
+//! $(docker ps -q)` does.
 
 use std::{convert::Infallible, time::Duration};
 

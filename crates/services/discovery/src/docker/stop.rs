@@ -10,9 +10,9 @@ use docker::ContainerDetails;
 
 /// Exit code of a process killed by SIGKILL, e.g. by the OOM killer.
 pub const KILLED: i64 = 137;
-/// Exit codes of programs that were killed by SIGINT, SIGKILL or SIGTERM.
+/// Exit codes of processes that were killed by SIGINT, SIGKILL or SIGTERM.
 pub const SIGNAL_CODES: [i64; 3] = [130, KILLED, 143];
-/// The engine's default grace period, for a container without one of its own.
+/// Docker's default grace period, for a container without one of its own.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest grace period to wait for. `docker stop -t` can override the container's own grace
 /// period, and no event reports that.

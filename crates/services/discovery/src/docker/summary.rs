@@ -1,5 +1,5 @@
-//! Log summary of the first listing: the number of containers that clients reach, and the reasons
-//! for the others. Pure.
+//! Builds the log line that summarises the first container listing: how many containers clients can
+//! reach, and why they cannot reach the others. Pure.
 
 use std::collections::BTreeMap;
 

@@ -53,17 +53,18 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Delay before the full listing that an undecodable event triggers, so that one listing covers a
 /// burst of such events.
 const RESYNC_DELAY: Duration = Duration::from_secs(1);
-/// Time until the next listing when one contradicts an event.
+/// Delay before listing the containers again when a listing contradicts an earlier event.
 const CONFLICT_RESYNC_DELAY: Duration = Duration::from_secs(2);
 /// Idle time after which the Docker daemon is pinged.
 const PING_AFTER_IDLE: Duration = Duration::from_secs(5);
 /// Ping timeout, after which the daemon counts as unresponsive.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long after subscribing with replay the events may be older than the listing.
+/// For this long after resubscribing, events may be replayed ones that are older than the latest
+/// container listing.
 const REPLAY_WINDOW: Duration = Duration::from_secs(10);
 /// Maximum delay that a listing may incur from the inspections needed to suggest fix commands.
 const INSPECT_BUDGET: Duration = Duration::from_secs(2);
-/// Minimum and maximum delay between attempts to reach the engine.
+/// Minimum and maximum delay between attempts to reach the Docker daemon.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// The backoff is reset if the event stream lasted at least this long.
@@ -211,7 +212,7 @@ impl DockerWatcher {
         Ok(jittered(backoff.next_delay()).min(longest))
     }
 
-    /// Removes the instances of an engine that was unreachable for too long.
+    /// Removes the instances of a Docker daemon that was unreachable for too long.
     async fn expire_instances(&mut self) -> Result<(), SessionEnd> {
         if self.is_expired {
             return Ok(());
@@ -232,8 +233,8 @@ impl DockerWatcher {
         self.await_restart().await?;
         self.client.negotiate().await?;
 
-        // Subscribe before the listing, so that no change falls between the two. The engine replays
-        // the events since the previous session.
+        // Subscribe before the listing, so that no change falls between the two. Docker replays the
+        // events since the previous session.
         let since = self.latest_event.map(|at| at.saturating_add(1));
         let mut stream = self.client.events(since).await?;
         self.resync().await?;

@@ -1,5 +1,5 @@
-//! Credential plug-ins: programs that print a token or a certificate, as a kubeconfig names them
-//! under `exec`.
+//! Credential plug-ins: commands that print a token or a client certificate. A kubeconfig
+//! configures them under `exec`.
 
 use std::{
     path::{Path, PathBuf},

@@ -1,17 +1,22 @@
 //! Discovery source for Kubernetes pods, on this node or on all nodes.
 //!
-//! Pods, Services and nodes are tracked with the API's watches (`reflector`; `watch` has the
-//! protocol, `transport` the connection, `access` and `kubeconfig` the credentials). Only the
-//! necessary fields are kept (`objects`), and the instances are derived from them without any I/O
-//! (`store`). While the API server is unreachable, its pods stay announced until it responds again
-//! or the hold time expires.
+//! Pods, Services and nodes are tracked with the API's watches. While the API server is
+//! unreachable, its pods stay announced until it responds again or the hold time expires. Endpoint
+//! slices are not read: they only repeat the pod's own state, ready or terminating.
 //!
-//! Endpoint slices are not read: they only repeat the pod's own state, ready or terminating.
+//! The modules:
 //!
-//! This crate has its own client, because it only needs list, watch and a few kubeconfig keys, and
-//! because generated API types reject a whole page for one odd object. With all nodes, each pod is
-//! announced under its node's name, so that two agents that announce the same pod write the same
-//! record. Such a node is not a gossip member, so its records are refreshed periodically.
+//! - `reflector` runs the watch loop, and `watch` implements the list-and-watch protocol.
+//! - `transport` manages the connection, and `access` and `kubeconfig` load the credentials.
+//! - `objects` extracts the fields that are needed from the API's objects.
+//! - `store` derives instances from those objects, without any I/O.
+//!
+//! This crate has its own API client, because it only needs list, watch and a few kubeconfig keys,
+//! and because generated API types reject a whole page for one odd object.
+//!
+//! When watching all nodes, the agent announces each pod under its node's name. Two agents that
+//! announce the same pod then write the same record. Such a node is not a gossip member, so its
+//! records are refreshed periodically.
 
 mod access;
 mod credentials;
@@ -285,8 +290,8 @@ impl KubernetesSource {
 
     /// Time at which the instances of an unreachable server expire.
     fn hold_expires_at(&self) -> Option<Instant> {
-        // The hold also runs before the first listing, because the cluster still has the previous
-        // agent's instances.
+        // The hold time also applies before the first listing, because the cluster still has the
+        // instances that the previous agent announced.
         self.lost_at
             .filter(|_| !self.is_expired)?
             .checked_add(self.hold?)

@@ -1,8 +1,9 @@
-//! Watch loop for one kind of objects. `watch` determines the requests and `transport` sends them.
-//! This module decides on the delay before a retry, and on the errors to report.
+//! Watch loop for one kind of Kubernetes object. The `watch` module builds the requests, and the
+//! `transport` module sends them. This module decides on the delay before a retry, and on the
+//! errors to report.
 //!
-//! All objects are listed again after an outage and at least every 15 min, so the agent also
-//! follows a restored etcd.
+//! All objects are listed again after an outage and at least every 15 min. That way the agent also
+//! notices when etcd was restored from a backup.
 
 use std::{pin::Pin, time::Duration};
 
@@ -146,8 +147,8 @@ impl<T: KubernetesObject> ReflectorTask<T> {
         tracing::debug!(kind, error = %describe_error(error), "a request to the Kubernetes API failed");
         self.watch = None;
         let opened_at = self.opened_at.take();
-        // Relist without backoff. The transport already rate-limits watches, and so their expiry
-        // too.
+        // List again without backoff. This cannot loop quickly, because the transport limits how
+        // often watches start.
         if matches!(error, ReflectorError::Watch(WatchError::Expired)) {
             self.next_at = now;
             return Some(ReflectorEvent::Listing);

@@ -1,8 +1,8 @@
-//! Instances derived from the objects of the cluster, with their nodes and ports. Pure.
+//! Derives service instances from the pods, Services and nodes of a Kubernetes cluster. Pure.
 //!
-//! A pod is an instance; the Services with its `ServiceName` in its namespace determine the ports
-//! of its node that lead to it. No events are sent before pods, Services and nodes have each been
-//! listed once.
+//! Each pod is one instance. Its ports are the node ports of the Services that have the same
+//! namespace and `ServiceName` label. No events are sent until pods, Services and nodes have each
+//! been listed once.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -71,8 +71,8 @@ impl DnsName {
         }
     }
 
-    /// Returns the ports to test. `local_ip` is the address at which this host gets the connections
-    /// to its advertised one.
+    /// Returns the addresses and ports to test by connecting. `local_ip` is this host's advertised
+    /// address or, behind NAT, the local address that it maps to.
     pub(super) fn ports_to_test(
         &self,
         alternatives: &[IpAddr],

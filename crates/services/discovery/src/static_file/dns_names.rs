@@ -1,11 +1,11 @@
-//! DNS names in the `IP` of static ports.
+//! Resolves DNS names in the `IP` field of the static file's ports.
 //!
-//! The announcing host resolves them, so all hosts route to the same address, whatever their
-//! version or name servers. The ID of an instance depends on the name, so its drain and health
-//! survive a change of the address.
+//! The announcing host resolves the names, so all hosts route to the same address, whatever their
+//! version or name servers. An instance's ID is derived from the name, not the address. Its drain
+//! and health state therefore survive an address change.
 //!
-//! Two kinds of ports are announced as written, for readers of the catalog that resolve names
-//! themselves: those whose name has never resolved, and those without a service port.
+//! A port keeps its DNS name in the record if the name has never resolved, or if the port has no
+//! service port. Readers of the catalog can then resolve the name themselves.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -176,8 +176,8 @@ impl DnsNames {
         source_towards(self.advertise_ip).unwrap_or(self.advertise_ip)
     }
 
-    /// Acts on the results of tests and on the time, and schedules the next tests. Returns whether
-    /// a record may have to change.
+    /// Applies the results of port tests and any expired timeouts, and schedules the next tests.
+    /// Returns whether a service record may have to change.
     fn evaluate(&mut self, tests: &PortTests) -> bool {
         let (now, local_ip) = (Instant::now(), self.local_ip());
         let failing = self.host_tx.borrow().failing_targets.clone();

@@ -2,8 +2,8 @@
 //! one. Pure.
 //!
 //! A health check only tests the address in use, so the others have to be tried in turn. If all
-//! fail, the name returns to the first one and stays there between rounds, since the others may be
-//! replicas that never pass.
+//! fail, the first address is used again until the next round of attempts, since the others may be
+//! replicas that never pass the check.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -42,7 +42,7 @@ pub(super) struct AddressHealth {
 pub(super) struct Outage {
     /// Since when the address in use has accepted no connection.
     closed_since: Option<Instant>,
-    /// The address that is used between trials.
+    /// The address to return to between rounds of trying the others.
     first_address: Option<IpAddr>,
     delays: Backoff,
     next_trial: Instant,

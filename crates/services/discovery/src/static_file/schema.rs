@@ -1,8 +1,8 @@
 //! The JSON of the static file: an array of targets, with the field names Go Sidecar gave them.
 //!
-//! Only the shape; the parent module has the meaning (defaults, identity, validation). Parsed by
-//! hand rather than by derive for three reasons: Go matches keys without regard to case, `null`
-//! leaves a field unset, and an error should name the field and the target.
+//! This module only defines the JSON structure; the parent module handles defaults, IDs and
+//! validation. `Deserialize` is implemented manually for three reasons: Go matches keys without
+//! regard to case, `null` leaves a field unset, and an error should name the field and the target.
 
 use std::{collections::BTreeMap, fmt, net::IpAddr};
 

@@ -1,13 +1,16 @@
-//! Ports of a container: their address, number and ServicePort in its record. Pure.
+//! Determines the address, number and ServicePort of each port in a container's service record.
+//! Pure.
 //!
-//! A published port is only announced with an address of its own binding. A wildcard binding maps
-//! to the advertise address only if both are of the same IP family: since Docker 20.10, the same
-//! port number may belong to another container in the other family. A binding without an address
-//! (Podman) covers both families.
+//! A published port is only announced at a host address on which Docker publishes it. A port
+//! published on a wildcard address is announced at the host's advertise address, but only if both
+//! are of the same IP family. In the other family, the same port number may belong to another
+//! container (since Docker 20.10). A port published without an address (Podman) covers both
+//! families.
 //!
-//! A port that has a ServicePort and is not published is private: it has the container's own
-//! address and number. One that is published only at a loopback address is announced twice: as it
-//! is, and as a private port for tunnels. In a project, each port is also announced as a named one.
+//! A port that has a ServicePort but is not published is *private*: it is announced with the
+//! container's own address and port number. A port that is only published on a loopback address is
+//! announced twice: unchanged, and as a private port that other hosts reach through a tunnel. In a
+//! multi-host project, each port is also announced as a *named port*, which stand-ins forward to.
 //!
 //! If a container has several networks, the agent prefers a bridge, then IPv4, then the first by
 //! name.
@@ -26,9 +29,9 @@ use super::{
 };
 use crate::{Diagnostic, binding::Binding, docker::project};
 
-/// Maximum number of a container's own addresses that its check may use.
+/// Maximum number of a container's IP addresses that its health check may use.
 const ADDRESSES_MAX: usize = 4;
-/// Maximum number of a container's bindings that are kept for its check.
+/// Maximum number of a container's published port bindings that are kept for its health check.
 const BINDINGS_MAX: usize = 1024;
 
 /// The ports of one container.
@@ -95,8 +98,9 @@ fn unpublished_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
     private
 }
 
-/// Returns the container with those `inspected` ports added that may be private ports. Docker's
-/// listing omits all ports of a container on an internal network or in another container's network.
+/// Returns the container with the `inspected` ports added, as far as they may be private ports.
+/// This is needed because Docker's listing omits all ports of a container that is on an internal
+/// network or shares another container's network.
 pub(in crate::docker) fn with_unlisted_ports(
     container: &Container,
     inspected: &[PublishedPort],
@@ -120,8 +124,8 @@ pub(in crate::docker) fn may_have_private_ports(container: &Container) -> bool {
     ports.any(|port| is_unpublished(container, port)) || project::has_named_ports(container)
 }
 
-/// The labelled ports that are published only for the other address family, and for which no `-p`
-/// option is sure to help.
+/// Returns the labelled ports that are not published in the IP family of the advertise address, and
+/// that adding a `-p` option may not fix.
 ///
 /// Docker ignores `-p` for an IP family in which the container has no address, except for IPv6 with
 /// the userland proxy. Since Docker 27, it also ignores `-p` if the network's gateway mode is
@@ -152,8 +156,8 @@ pub(in crate::docker) fn unpublishable_ports(
 }
 
 impl Ports {
-    /// Adds the [`private_ports`]. A container that has crashed has no address, and gets the
-    /// unspecified one.
+    /// Adds the container's [`private_ports`]. A crashed container has no IP address, so its ports
+    /// get `0.0.0.0`.
     pub(super) fn add_private(&mut self, container: &Container, context: MappingContext<'_>) {
         let ip = context.private_ip.or_else(|| container.addresses().next());
         let ip = ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));

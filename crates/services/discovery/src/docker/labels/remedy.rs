@@ -75,9 +75,9 @@ pub(super) fn spare_port(service: &str, port: u16) -> u16 {
 
 /// Diagnoses the label of an unpublished container port; `None` if it is a valid private port.
 ///
-/// A label for a port that is not exposed counts as an error if it appears to be meant for another
-/// port. It then claims no ServicePort, as that could belong to a working service. `--expose`
-/// overrides this.
+/// If the port is not exposed either, and the label appears to be meant for another port, the label
+/// is an error. It then claims no ServicePort, since that ServicePort could belong to a working
+/// service. Exposing the port with `--expose` makes the label valid.
 pub(super) fn diagnose_unpublished(
     container: &Container,
     port: u16,
@@ -129,8 +129,9 @@ pub(super) fn diagnose_unpublished(
     }
 }
 
-/// Builds the diagnostic for a port that is only published for the other IP family. Such a port is
-/// not announced: on the advertise address, its number may belong to another container.
+/// Builds the diagnostic for a port that is not published in the IP family of the advertise
+/// address. Such a port is not announced, because its number may belong to another container on the
+/// advertise address.
 pub(super) fn diagnose_other_family(
     container: &Container,
     listed: &PublishedPort,

@@ -25,8 +25,8 @@ pub(super) fn suggest_label(
         .map(str::to_owned)
 }
 
-/// The `ServicePort_` label for the given number, or for the container's ports if the number is
-/// none of them.
+/// Suggests a `ServicePort_` label for the port number in `digits`. If that is none of the
+/// container's `ports`, suggests labels for those instead.
 fn suggest_port_label(digits: &str, ports: &[u16]) -> String {
     let is_port = ports.iter().any(|port| port.to_string() == digits);
     if is_port || (ports.is_empty() && !digits.is_empty()) {

@@ -18,12 +18,12 @@ use net::{address_ownership::has_lost_address, interfaces::bridge_port};
 const OWNERS_MAX: usize = 8;
 
 impl DockerWatcher {
-    /// Determines the address ownership of the container with this full ID and main PID, right
-    /// after this host has tried to connect to it.
+    /// Determines the address ownership of the container with this full ID and main PID. Call this
+    /// right after this host has tried to connect to the container.
     ///
-    /// The address comes from a listing that may be seconds old, so the bridge port behind it may
-    /// belong to another container. The inspection is current and is made last: if the container
-    /// still has the address then, the bridge port was its own.
+    /// The IP address comes from a listing that may be seconds old, so the bridge port behind it
+    /// may already belong to another container. To rule that out, the container is inspected last.
+    /// If it still has the address then, the bridge port was its own.
     pub(super) async fn find_address_ownership(
         &self,
         id: &str,

@@ -31,7 +31,7 @@ pub(super) enum ListingScope {
 }
 
 impl DockerWatcher {
-    /// Records the time at which a container gets or loses its addresses.
+    /// Records the time at which a container gets or loses its IP addresses.
     pub(super) fn record_lease_times(&mut self, event: &EngineEvent) {
         let nanos = event.at.and_then(|nanos| u64::try_from(nanos).ok());
         let time = nanos.map_or_else(SystemTime::now, |nanos| {

@@ -40,7 +40,7 @@ impl DockerWatcher {
         at: Option<i64>,
     ) -> Option<Crash> {
         let short = short_id(id);
-        // Some engines send the stop event before the exit event.
+        // Some container runtimes send the stop event before the exit event.
         if self.is_stopping(id) || self.is_stopped(id) {
             return None;
         }
@@ -181,8 +181,9 @@ impl DockerWatcher {
     }
 
     /// Returns the exit code of a project container that Docker could not start, e.g. because a
-    /// port is in use. Only an inspection shows this code. Stateful containers are skipped: their
-    /// record would make this host the home of data that it never had.
+    /// port is in use. Only an inspection shows this code. Stateful containers are skipped:
+    /// announcing one would make this host the service's home (the host that holds its data),
+    /// although it never had that data.
     async fn code_of_failed_start(&self, container: &Container) -> Option<i64> {
         if !container.is_unstarted() {
             return None;

@@ -1,4 +1,5 @@
-//! Conversion of a listed container to an announced instance, by its labels, events and details.
+//! Converts a listed container to the instance to announce, using its labels, its events and its
+//! inspection.
 
 use std::{borrow::Cow, ops::ControlFlow, time::Duration};
 
@@ -54,9 +55,9 @@ impl DockerWatcher {
             .await
     }
 
-    /// Corrects the ports that the listing omits or misstates, since `labels` only sees the
-    /// container. `owner` is the container whose network it shares. Also returns the ports that no
-    /// `-p` option can publish on this host's address.
+    /// Corrects the ports that Docker's listing omits or misstates, before the `labels` module maps
+    /// the container. `owner` is the container whose network it shares. Also returns the ports that
+    /// no `-p` option can publish on this host's address.
     fn with_actual_ports<'a>(
         &self,
         container: &'a Container,
@@ -144,7 +145,8 @@ impl DockerWatcher {
         // error.
         if unreachable.is_some() && self.may_have_exited(&container.id).await {
             unreachable = None;
-            // Nor should stopping a container count as a failed health check.
+            // Ports that are unreachable because the container is stopping must not fail its health
+            // check.
             is_unreachable = !is_stopping;
         }
         faults.extend(unreachable);

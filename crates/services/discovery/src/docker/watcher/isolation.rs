@@ -1,15 +1,15 @@
-//! Containers that their own host cannot reach at their addresses.
+//! Handles containers that their own host cannot reach at their IP addresses.
 //!
 //! The kernel passes no packets between a host's interface and the macvlan or ipvlan interfaces on
 //! top of it. A host also cannot reach the networks of rootless Docker or bridges without an
 //! address, and its firewall may drop the packets.
 //!
-//! Private ports are then reached from inside the container's network namespace (`way`), or else
-//! left out of the record. Reachability is retested periodically, as no event reports a firewall
-//! change. Public ports only get a notice: health checks from this host fail, although other hosts
-//! can reach the container.
+//! The agent then connects to private (unpublished) ports from inside the container's network
+//! namespace; see the `reachability` module. If that fails too, those ports are left out of the
+//! service record. No event reports a firewall change, so reachability is retested every 3 s.
 //!
-//! The reachability test runs every 3 s.
+//! Public ports stay in the record and only get a notice: other hosts can reach them, but health
+//! checks from this host fail.
 //!
 //! A container without a unique address, as with pasta or slirp4netns, is listed with a placeholder
 //! from 240.0.0.0/4.
@@ -144,7 +144,7 @@ impl PrivatePorts {
         }
     }
 
-    /// Whether publishing is the remedy for ports that cannot be reached.
+    /// Whether the fix for the unreachable ports is to publish them with `-p`.
     fn needs_publication(&self, container: &Container) -> bool {
         let is_elsewhere = matches!(
             self.engine,
@@ -349,7 +349,8 @@ impl DockerWatcher {
         target.ports.extend(ports.into_iter().map(|(port, _)| port));
         target.ports.dedup();
         for (network, address) in addresses {
-            // An empty driver counts too, since a Docker socket proxy may hide it.
+            // A network whose driver is empty may be a bridge too, since a Docker socket proxy may
+            // hide the driver.
             if engine == EngineLocation::Host
                 && target.bridged.len() < ADDRESSES_MAX
                 && ["bridge", ""].contains(&&*self.network(network).await.driver)
@@ -420,7 +421,8 @@ impl DockerWatcher {
             && private.reachability.open_ports != way.open_ports
         {
             private.reachability.open_ports = way.open_ports;
-            // Another port may have replaced one that has closed.
+            // The number of open ports changed. A port that closed may have been replaced by
+            // another, so reread the container's sockets.
             self.invalidate_sockets(id);
         }
         let is_serving = self

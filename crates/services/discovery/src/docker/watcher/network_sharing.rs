@@ -27,9 +27,9 @@ enum NetworkFault {
 }
 
 impl DockerWatcher {
-    /// Finds the container whose network `container` shares; `None` if it has its own. Returns
-    /// `Break` with the instance to announce, if any, when the owner's ports do not lead to the
-    /// container or cannot be determined.
+    /// Finds the container whose network `container` shares; `None` if it has its own network.
+    /// Returns `Break` if the owner's ports cannot be determined or do not lead to `container`.
+    /// `Break` holds the instance to announce instead, if any.
     pub(super) async fn network_owner<'a>(
         &mut self,
         container: &'a Container,

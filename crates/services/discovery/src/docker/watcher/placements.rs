@@ -45,8 +45,9 @@ impl DockerWatcher {
     }
 
     /// If the container comes from `docker compose run --use-aliases`, returns it relabelled as an
-    /// instance. With plain Compose it would receive its service's traffic, which in a multi-host
-    /// project goes to a stand-in.
+    /// instance of its service. With plain Compose, the alias would give it the service's traffic.
+    /// In a multi-host project that traffic goes through a stand-in, which only forwards to
+    /// instances.
     pub(super) async fn as_aliased_one_off(&mut self, container: &Container) -> Option<Container> {
         if !compose::is_one_off(container) || !project::has_named_ports(container) {
             return None;

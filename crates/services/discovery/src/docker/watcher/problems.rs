@@ -162,7 +162,8 @@ impl DockerWatcher {
 
     /// Records that Docker is restarting a container that exited with this code.
     pub(super) async fn note_restart(&mut self, container: &Container, code: i64) {
-        // Many workers exit after some time or some jobs, and rely on their restart policy.
+        // Exit code 0 may be intentional: many workers exit after some time or some jobs, and rely
+        // on their restart policy.
         let is_intended = code == 0
             && !container.has_port_labels()
             && Box::pin(self.client.last_run(&container.id))
@@ -211,8 +212,9 @@ impl DockerWatcher {
         self.exits.set(problems);
     }
 
-    /// Publishes the problems of services whose running containers belong to several projects, and
-    /// the services that may be second copies of those of a project on several hosts.
+    /// Publishes the problems of Compose projects, such as a service with running containers in
+    /// several projects. Also publishes this host's projects and its plain Compose services, which
+    /// may duplicate a service of a multi-host project.
     pub(super) fn publish_projects(&mut self) {
         let instances = self.announced.values();
         let containers = instances

@@ -1,10 +1,10 @@
 //! Handles the restart of a Docker daemon that exited while its containers kept running.
 //!
 //! The instances stay announced while the daemon is down. A new daemon opens its socket, stops the
-//! containers, restarts them with new ports, and only then responds to requests. From the first
-//! request that it accepts until its first listing, the old ports may belong to other containers,
-//! so the instances are withdrawn. Podman, and Docker with `live-restore`, keep both containers and
-//! ports.
+//! containers, restarts them with new ports, and only then responds to requests. In between, the
+//! old ports may belong to other containers. The instances are therefore withdrawn from the moment
+//! the new daemon accepts a connection until it has listed its containers. Podman, and Docker with
+//! `live-restore`, keep both containers and ports.
 
 use std::{collections::BTreeMap, mem, time::Duration};
 
@@ -99,8 +99,8 @@ impl DockerWatcher {
             return Ok(());
         }
         match self.client.ping(STARTING_AFTER).await {
-            // With socket activation, a request also waits while the old engine still stops its
-            // containers.
+            // With socket activation, a ping also times out while the old daemon is still stopping
+            // its containers. That does not mean that a new daemon is starting.
             Err(EngineError::Timeout(_))
                 if !self
                     .announced

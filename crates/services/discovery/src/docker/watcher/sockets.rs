@@ -43,9 +43,11 @@ impl DockerWatcher {
         self.schedule_poll();
     }
 
-    /// Adds a container's listening sockets to its instance. A worker may inherit `EXPOSE` from a
-    /// server's image. So if the deploy accepted the service without a listener, its ports count as
-    /// undeclared until it listens on one of them.
+    /// Adds a container's listening sockets to its instance.
+    ///
+    /// A worker may inherit `EXPOSE` from a server's image without ever opening those ports. If the
+    /// deploy accepted the service without a listening port, the exposed ports therefore count as
+    /// undeclared until the container listens on one of them.
     pub(super) fn apply_observation(&mut self, container: &Container, instance: &mut Instance) {
         let Some(observation) = &mut self.tracked.entry(&container.id).observation else {
             return;

@@ -146,12 +146,13 @@ impl TrackedContainers {
         self.0.iter().map(|(id, tracked)| (id.as_str(), tracked))
     }
 
-    /// State from an event that is in effect for a container.
+    /// Returns the state that a recent event reported for a container, while it still overrides
+    /// listings.
     pub(super) fn event_override(&self, id: &str, now: Instant) -> Option<EventOverride> {
         self.get(id)?.event_override(now)
     }
 
-    /// Time at which the next state from an event expires, so that a listing is needed.
+    /// When the next [`EventOverride`] expires. The containers must then be listed again.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.0
             .values()
@@ -263,7 +264,7 @@ impl TrackedContainer {
         )
     }
 
-    /// Time at which the state from an event expires.
+    /// When the container's [`EventOverride`] expires.
     pub(super) fn override_end(&self) -> Option<Instant> {
         self.event_override.map(|(_, until)| until)
     }

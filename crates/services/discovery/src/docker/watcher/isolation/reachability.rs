@@ -25,7 +25,7 @@ use sys::process::descriptors::is_exhaustion;
 
 /// Maximum number of a container's ports that are tested.
 const PORTS_MAX: usize = 16;
-/// A port at which no program can listen.
+/// A port at which no process can listen.
 const CLOSED_PORT: u16 = 0;
 
 /// A container whose private ports are to be tested.
