@@ -1,6 +1,7 @@
 //! Ignores check failures during a brief loss of this host's own IP address, as in a DHCP renewal.
-//! Checks to that address then fail although the instances are healthy. Peers would learn of the
-//! failures just as the host is back, and send their waiting clients to a backup.
+//! Checks to that address then fail although the instances are healthy. If the failures counted,
+//! other hosts would hear of them just when this host is back, and would needlessly send their
+//! waiting clients to a backup instance.
 
 use catalog::SILENCE_GRACE;
 use tokio::time::Instant;

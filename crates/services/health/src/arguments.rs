@@ -1,5 +1,6 @@
-//! Templates in check arguments: Go's `text/template` over the instance, with the functions that Go
-//! Sidecar defines. The language is `gotemplate`'s; the data and the functions are here.
+//! Evaluates the templates in health check arguments. They use Go's `text/template` syntax, with
+//! the functions that Go Sidecar defines. The `gotemplate` crate implements the language; this
+//! module provides the instance's data and the functions.
 
 use std::{cell::RefCell, collections::BTreeSet, fmt, net::IpAddr};
 
@@ -45,11 +46,13 @@ impl fmt::Display for PortCall {
 
 /// Evaluates the template `source` for one instance.
 ///
-/// `{{ host }}` is `advertise_ip`, `{{ container }}` the record's host name, `{{ tcp N }}` and
-/// `{{ udp N }}` the real port behind service port N, or -1; the dot is the record.
+/// - `{{ host }}` is `advertise_ip`.
+/// - `{{ container }}` is the host name in the service record.
+/// - `{{ tcp N }}` and `{{ udp N }}` are the real port behind service port N, or -1.
+/// - The dot is the service record.
 ///
-/// Both `host` and `container` are the address of the private ports if the template names only such
-/// ports, or if the instance has no others.
+/// If the template refers only to private ports, or the instance has no other ports, both `host`
+/// and `container` are the address of the private ports instead.
 pub(super) fn evaluate(
     source: &str,
     service: &Service,

@@ -53,7 +53,8 @@ pub(super) struct CheckPlan {
     pub(super) trial: Option<HttpTrial>,
     /// Whether the check is postponed until the instance's route behind NAT is known.
     pub(super) is_deferred: bool,
-    /// See [`Instance::sockets`]. A change makes this another plan, whose first check runs at once.
+    /// See [`Instance::sockets`]. Part of the plan so that a change of the sockets restarts the
+    /// check, which then runs at once.
     pub(super) sockets: Vec<SocketAddr>,
 }
 
@@ -166,7 +167,7 @@ pub(super) enum Check {
         /// Configured header fields, marked as sensitive.
         headers: HeaderMap,
     },
-    /// Healthy while this program ends with exit status 0.
+    /// Healthy while this command exits with status 0.
     External {
         /// The program and its arguments; never empty.
         words: Vec<String>,
@@ -177,8 +178,8 @@ pub(super) enum Check {
     Tcp {
         /// The address to connect to.
         address: Address,
-        /// Endpoints of the container to which the engine forwards the connection; `None` if
-        /// `address` is no published port, empty if the engine lists no address of the container.
+        /// The container endpoints to which Docker forwards the connection. `None` if `address` is
+        /// not a published port; empty if Docker lists no address for the container.
         container: Option<Vec<SocketAddr>>,
         /// Whether a full connection to `address` may be opened to confirm that the container
         /// refuses. A server that starts listening at that moment would see this connection.
@@ -196,7 +197,7 @@ pub(super) enum Check {
         /// Server and service to check.
         target: GrpcTarget,
     },
-    /// Healthy while the engine reports the container as healthy.
+    /// Healthy while Docker reports the container as healthy.
     Docker {
         /// The reported health.
         health: EngineHealth,

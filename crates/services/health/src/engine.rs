@@ -1,9 +1,9 @@
-//! Health-check engine: receives events of the sources, runs a task per instance, and sends updates
-//! to the writer of the catalog.
+//! The health checker: receives the events of the discovery sources, runs one task per instance,
+//! and sends status updates to the catalog writer.
 //!
-//! Only the engine decides and publishes the status of an instance; a task only repeats its check
-//! and reports each outcome. So a slow check delays no other one. An outcome that arrives after its
-//! instance changed is recognised by its generation and dropped.
+//! A task only repeats its check and reports each outcome, so a slow check delays no other. The
+//! checker alone decides and publishes an instance's status. Each outcome carries the generation of
+//! its task; if the instance has changed since, the outcome is dropped.
 
 mod evidence;
 mod monitor;
@@ -197,8 +197,8 @@ impl<P: Probe> HealthChecker<P> {
                 () = self.updates_tx.closed() => return,
             };
             for update in updates {
-                // Routing starts once the sources are listed, so wait for the NAT tests, or it
-                // would undo the previous agent's NAT routes.
+                // Routing starts once all sources are listed. Finish the NAT tests first, or the
+                // first routes would lose the local addresses that the previous agent had found.
                 if matches!(update, LocalUpdate::Listed(_)) {
                     self.nat.wait_until_tested().await;
                 }
@@ -456,8 +456,8 @@ pub fn preview(config: &HealthConfig, instance: &Instance) -> CheckStatus {
     monitored.status()
 }
 
-/// Updates [`LocalHost::failing_targets`], by which the static source tries another address of a
-/// DNS name.
+/// Updates [`LocalHost::failing_targets`]. The static file source reads it to fail over to another
+/// address of a DNS name.
 fn set_failing(host_tx: &watch::Sender<LocalHost>, id: &str, failed: Option<&Service>) {
     let addresses = failed
         .map(|service| Vec::from_iter(service.port_list().iter().filter_map(Service::address_of)));
@@ -517,8 +517,8 @@ impl MonitoredInstance {
         service
             .traits
             .set_refusing(self.refusing_ports.as_deref().unwrap_or_default());
-        // Without a passing check, the instance is only a fallback while its ports are known to
-        // accept connections.
+        // An instance whose Docker health check is not passing may still get traffic as a fallback,
+        // but only if it is not leaving and its ports have been tested.
         let lacks_pass =
             matches!(&self.plan.check, Check::Docker { health } if health.healthy != Some(true));
         if lacks_pass && (self.is_leaving || self.refusing_ports.is_none()) {

@@ -15,7 +15,8 @@ use super::policy::CheckPolicy;
 /// Half-life of the penalty. An instance that keeps failing once per half-life stays just at the
 /// damping threshold.
 const HALF_LIFE: Duration = Duration::from_secs(30);
-/// With more points than this, an instance is damped: reached by three falls 20 s apart.
+/// An instance with more penalty points than this is damped. Turning unhealthy three times, 20 s
+/// apart, is enough.
 const PENALTY_SUPPRESS: f64 = 2.0;
 /// Damping ends at this number of points.
 const PENALTY_REUSE: f64 = 1.0;
@@ -67,7 +68,8 @@ impl CheckState {
         (self.last, self.in_a_row) = (None, 0);
     }
 
-    /// Removes all points. An instance without points is not damped at its next fall.
+    /// Resets the flap penalty, so that the instance is not damped the next time it turns
+    /// unhealthy.
     pub(super) fn clear_penalty(&mut self) {
         self.penalty = 0.0;
     }

@@ -1,13 +1,23 @@
 //! Health checks for discovered instances.
 //!
-//! `inventory` merges the events of the sources, and `check` (with `arguments` and `policy`) turns
-//! the owner's settings into a plan. One task per instance runs it (`probe`, with `grpc`, `tcp` and
-//! `sys::subprocess::command`) when it is due (`schedule`). `trial` keeps the default check from
-//! ports that do not speak HTTP, and `listening` finds out why a container refuses connections.
-//! `flap_damping` derives the status from the results, and `engine` sends changes to the catalog's
-//! writer. On a host behind NAT, `nat` finds the way to each port, for checks and routes.
-//! `named_ports` tests which ports of a service of a project are open. Draining, and the cluster's
-//! use of a status, are not decided here.
+//! The modules, in the order in which an instance passes through them:
+//!
+//! - `inventory` merges the events of the discovery sources.
+//! - `check` turns an instance's settings into a check plan, using `arguments` and `policy`.
+//! - `schedule` decides when the instance's task runs the check.
+//! - `probe` runs the check, using `grpc`, `tcp` and `sys::subprocess::command`.
+//! - `flap_damping` derives the instance's status from the results.
+//! - `engine` drives all of this, and sends changes to the catalog writer.
+//!
+//! Further modules handle special cases:
+//!
+//! - `trial` switches the default check to TCP for ports that do not speak HTTP.
+//! - `listening` finds out why a container refuses connections.
+//! - `nat` finds the address at which a host behind NAT reaches each of its own ports, for checks
+//!   and routes.
+//! - `named_ports` tests which ports of a project's service are open.
+//!
+//! This crate does not decide on draining, or on how the cluster uses a status.
 
 mod address_loss;
 mod arguments;
@@ -69,8 +79,8 @@ pub enum LocalUpdate {
         /// Its [`Service::id`].
         id: String,
     },
-    /// A source finished its first complete listing: other records of this host in the cluster are
-    /// left over from a previous run.
+    /// A discovery source finished its first complete listing. Records of this host that the
+    /// cluster still has, but that were not listed, are left over from a previous run.
     Listed(SourceName),
 }
 

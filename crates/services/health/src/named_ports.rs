@@ -1,5 +1,6 @@
-//! Tests an instance's named TCP ports. A stand-in only opens a port once an instance has, because
-//! scripts wait for the port to open.
+//! Tests which of a project container's TCP ports accept connections. A stand-in (the container
+//! that forwards to the service) only opens a port once an instance has opened it, because scripts
+//! take an open port to mean that the service is up.
 //!
 //! The tests connect instead of reading the container's sockets: the agent may not see those, and a
 //! container may redirect a port.

@@ -1,15 +1,17 @@
-//! Determines how a host behind NAT, whose advertised address is on none of its interfaces, reaches
-//! its own instances.
+//! Determines how a host behind NAT reaches its own instances. Such a host's advertised address is
+//! on none of its interfaces.
 //!
-//! The host's records hold the advertised address. On a cloud machine, that address goes through
-//! the provider's firewall, which may only admit gossip. But it may also be the only route, if the
-//! agent runs in a bridged container or a router forwards the port to another machine. So each port
-//! is tested. It is reached locally if a process on this host listens on it and the advertised
-//! address does not respond. A working route is kept, as servers and checks may depend on its
-//! addresses.
+//! The host's records hold the advertised address, which may or may not work from the host itself.
+//! On a cloud machine it goes through the provider's firewall, which may only admit gossip. In
+//! other setups it is the only route: the agent may run in a bridged container, or a router may
+//! forward the port to another machine.
 //!
-//! UDP cannot be tested by connecting. A UDP port is reached locally if it has a local socket,
-//! unless the TCP port of the same number leads to another machine.
+//! Each TCP port is therefore tested. The host uses a local address if one of its processes listens
+//! on the port and the advertised address does not respond. A working choice is kept, as servers
+//! and checks may depend on its addresses.
+//!
+//! UDP cannot be tested by connecting. A UDP port is reached at a local address if it has a local
+//! socket, unless the TCP port of the same number leads to another machine.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -175,8 +175,8 @@ pub(super) struct Prober {
     http: HttpClient,
     dialer: Dialer,
     orphans: ProcessReaper,
-    /// Whether the container's address is known to lead to another container; see
-    /// [`tcp::check_listener`].
+    /// Whether the container's IP address is known to lead to a different container on this host,
+    /// as with a remote or rootless daemon; see [`tcp::check_listener`].
     is_foreign: bool,
 }
 

@@ -4,8 +4,8 @@
 //! Once it works, or after it has failed for long, it is checked at a steady interval.
 //!
 //! The first retries come after 50 ms, 100 ms and so on. Steady checks of different instances are
-//! spread over the interval. Groups would save wake-ups, but overflow the listen queue of a small
-//! server that several instances share.
+//! spread over the interval. Running them together would save wake-ups, but could overflow the
+//! listen queue of a small server that several instances share.
 
 use std::time::Duration;
 

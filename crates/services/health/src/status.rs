@@ -29,15 +29,15 @@ pub struct CheckStatus {
     pub kind: Cow<'static, str>,
     /// The argument as evaluated, without credentials of URLs.
     pub args: String,
-    /// Notices for its owner.
+    /// Notices about the check's configuration, for the service's owner.
     pub notices: Vec<String>,
-    /// From one check to the next, in milliseconds; 0 for a check that is updated by events.
+    /// Interval between checks, in milliseconds; 0 for a check that is updated by events.
     pub interval_ms: u64,
     /// Timeout of a check, in milliseconds.
     pub timeout_ms: u64,
-    /// Successes in a row that make it alive, and failures in a row that make it unhealthy.
+    /// Number of consecutive successes that make the instance alive.
     pub rise: u32,
-    /// See `rise`.
+    /// Number of consecutive failures that make the instance unhealthy.
     pub fall: u32,
     /// Status that follows from the results: `Alive`, `Unhealthy`, or `Unknown` until they have
     /// decided.
@@ -57,7 +57,8 @@ pub struct CheckEvidence {
     pub healthy: bool,
     /// End of the check, RFC 3339.
     pub at: String,
-    /// The same by the monotonic clock; shown as its age, in milliseconds.
+    /// When the check ended, by the monotonic clock; serialised as the result's age in
+    /// milliseconds.
     #[serde(
         rename = "age_ms",
         serialize_with = "age",
@@ -75,7 +76,7 @@ pub struct CheckEvidence {
     pub took: Duration,
     /// Status code, exit status or error, in a few words.
     pub summary: String,
-    /// The same without any part of the arguments or the output.
+    /// Like `summary`, but without any part of the check's arguments or output.
     #[serde(skip)]
     pub verdict: String,
     /// Beginning of the output of the instance or the command; empty if there is none.

@@ -1,10 +1,13 @@
 //! TCP checks of published ports: whether a process listens in the container.
 //!
-//! Docker's userland proxy accepts a connection before it connects to the container, and closes it
-//! if the container refuses. A server may also close connections at once, so the check first tests
-//! the container's own address. But that address may belong to another container, as remote and
-//! rootless daemons use the same subnets. So a container only counts as not listening if both signs
-//! agree.
+//! Connecting to the published port proves little. Docker's userland proxy accepts the connection
+//! first, and closes it if the container refuses; but a server may also close connections at once.
+//! The check therefore first connects to the container's own address. That is not conclusive
+//! either: with a remote or rootless daemon, the same address may belong to another container on
+//! this host.
+//!
+//! A container only counts as not listening if its own address refuses the connection and the
+//! published port closes it.
 
 use std::{io, net::SocketAddr, time::Duration};
 

@@ -2,9 +2,10 @@
 //! back to TCP.
 //!
 //! Non-HTTP servers may treat an HTTP request as an attack: MariaDB locks the host out, and Redis
-//! logs a warning. Their ports get the `Tcp` check, which no server notices. Well-known ports get
-//! it at once (`check::port`), others after one response. The first conclusive result ends the
-//! trial, so an HTTP service that breaks later stays unhealthy.
+//! logs a warning. Their ports get the `Tcp` check, which no server notices. Well-known non-HTTP
+//! ports get it at once (see the `check::port` module). Other ports get a trial HTTP request. The
+//! first conclusive result ends the trial, so an HTTP service that breaks later becomes unhealthy
+//! instead of falling back to TCP.
 
 use std::time::Duration;
 

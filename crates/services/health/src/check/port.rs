@@ -1,4 +1,5 @@
-//! Default port for checks without an address, and the container behind a port. Pure.
+//! Selects the port to check when a health check names no address, and finds the container
+//! endpoints behind a published port. Pure.
 //!
 //! For a check, published ports come before unpublished ones, and each group is sorted by container
 //! port. Static ports keep the file's order. A container that publishes only UDP ports gets no
@@ -50,7 +51,7 @@ pub(super) fn default_authority(instance: &Instance, advertise_ip: IpAddr) -> Op
 }
 
 /// The first TCP port with a ServicePort; without one, the first TCP port. Ports of a container are
-/// taken in order of the container port, since engines list them in any order. Private ports come
+/// taken in order of the container port, since Docker lists them in any order. Private ports come
 /// last.
 pub(super) fn default_port(instance: &Instance) -> Option<&Port> {
     let ports = instance.service.port_list().iter();
@@ -71,9 +72,9 @@ pub(super) fn is_unchecked(instance: &Instance) -> bool {
         && default_port(instance).is_none_or(Port::is_private)
 }
 
-/// Whether the [`default_port`] is known not to speak HTTP, by its number in the container. All
-/// ports of an unlabelled container count: the image of a database exposes the usual one even if
-/// the server listens at another.
+/// Whether the [`default_port`] has the well-known container port number of a non-HTTP server. For
+/// an unlabelled container, any of its ports counts: a database image exposes the usual port even
+/// if the server listens on another.
 pub(super) fn is_known_not_http(instance: &Instance) -> bool {
     let inside = default_port(instance).map(|port| container_port_of(instance, port));
     let others = instance
@@ -97,9 +98,9 @@ fn binding_of<'a>(instance: &'a Instance, port: &Port) -> Option<&'a Binding> {
     bindings.find(|binding| binding.accepts(address, port.port))
 }
 
-/// The endpoints inside the container to which the engine forwards connections to `address`. `None`
-/// if `address` is no published port of the instance, or is the container's own; empty if the
-/// engine lists no address of the container.
+/// Returns the endpoints inside the container to which Docker forwards connections to `address`.
+/// `None` if `address` is the container's own address, or not one of the instance's published
+/// ports. Empty if Docker lists no address for the container.
 pub(super) fn container_endpoints(
     instance: &Instance,
     address: &Address,

@@ -4,7 +4,8 @@
 //! container: `localhost` from a HEALTHCHECK, or the container's name from a Compose file. Or it is
 //! the load-balanced address that clients use.
 //!
-//! These findings, like those of `listening`, only explain a check's result and never change it.
+//! These findings, like those of the `listening` module, only explain a check's result and never
+//! change it.
 
 use std::{net::IpAddr, ops::Range};
 

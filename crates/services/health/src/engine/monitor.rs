@@ -40,8 +40,8 @@ struct CarriedState {
 
 impl<P: Probe> HealthChecker<P> {
     /// Starts to check an instance, or restarts the check after a change. A changed instance keeps
-    /// its status until the new check has decided: the old results are the best available. So does
-    /// an instance that replaces its `predecessor`.
+    /// its status until the new check has decided, since the old results are the best available. An
+    /// instance that replaces a `predecessor` likewise starts with that one's status.
     pub(super) fn monitor(
         &mut self,
         mut instance: Instance,
@@ -132,7 +132,8 @@ impl<P: Probe> HealthChecker<P> {
         let container = listening::ExaminedContainer::from_instance(&instance)
             .filter(|_| plan.crash().is_none());
         let (fault, examination) = match container {
-            // Discovery already knows a project container's sockets, so no examination is needed.
+            // Discovery already knows on which sockets a project container listens, so they need
+            // not be read again here.
             Some(container) if instance.service.traits.is_in_project() => {
                 (container.fault_in_project(&plan.sockets), None)
             }

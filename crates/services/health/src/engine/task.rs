@@ -60,7 +60,8 @@ impl<P: Probe> CheckTask<P> {
     ) {
         let mut schedule = Schedule::new(policy.interval, &self.id);
         let mut pauses = Backoff::new(PORT_BACKOFF_MIN, PORT_BACKOFF_MAX);
-        // The source sends the instance again when the engine's check has a result.
+        // If Docker's own health check has no result yet, there is nothing to report. Discovery
+        // sends the instance again once it has one.
         let has_result = !matches!(&check, Check::Docker { health } if health.healthy.is_none());
         let mut check_at = has_result.then(Instant::now);
         loop {
@@ -74,8 +75,8 @@ impl<P: Probe> CheckTask<P> {
                 check_at = (!check.is_constant()).then_some(due);
                 outcome = Some(TaskReport::Checked(Box::new(checked)));
             }
-            // Test the ports after the check but report them before it, so that a client that
-            // waited for health is not refused.
+            // Test the named ports after the check, but report them before the check's outcome.
+            // Otherwise a client that waited for the instance to be healthy could be refused.
             let refusing = self.ports.test(&mut self.probe).await;
             let refusing = refusing.map(|ports| TaskReport::Refusing {
                 id: self.id.clone(),
