@@ -56,8 +56,8 @@ impl Balancing {
         })
     }
 
-    /// Whether the service may have a primary and backups. If neither `Sticky` nor `OnUnhealthy` is
-    /// set, these settings can only come from a backup instance.
+    /// Whether the service may have a primary and backups. A `Balancing` without `Sticky` and
+    /// `OnUnhealthy` only exists if some instance is a backup.
     pub fn has_roles(&self) -> bool {
         self.closes || self.sticky.is_none() || !self.standby.is_empty()
     }

@@ -1,8 +1,8 @@
 //! A copy-on-write map from ports to shared values, optimised for successive versions.
 //!
-//! A copy shares all pages, and a change copies one. So the cost of a new version, and of finding
-//! its differences, depends little on the number of ports: with 10,000 ports, a `BTreeMap` copies
-//! 10,000 entries for each change.
+//! Entries are grouped into pages of 64 ports. A clone shares all pages, and a change copies only
+//! one page. Creating a new version and comparing it with an older one thus stay cheap with many
+//! ports. With 10,000 ports, a plain `BTreeMap` would copy 10,000 entries for each change.
 
 use std::{
     collections::{BTreeMap, btree_map},

@@ -1,4 +1,5 @@
-//! The homes of data in routes, and the problems of services whose data is on several hosts.
+//! Routing support for *homes*: a home is the host that holds a stateful service's data. Also
+//! reports services whose data is on several hosts.
 
 use catalog::{Homes, LocalHost};
 use problem::{Problem, shell_quote};
@@ -12,13 +13,15 @@ const HOSTS_MAX: usize = 4;
 /// name.
 pub const DATA_COMPONENT: &str = "data";
 
-/// Returns a token that identifies a home, stable across versions. It cannot collide with an
-/// instance token, as no instance ID contains the slash of `PROJECT/SERVICE`.
+/// Returns a token that identifies a service's home (the host that holds its data), stable across
+/// versions. It cannot collide with an instance token, as no instance ID contains the slash of
+/// `PROJECT/SERVICE`.
 pub(super) fn home_token(service: &str, host: &str) -> u64 {
     instance_token(host, service)
 }
 
-/// Returns the problem of an instance that has a volume of its own, away from its `home`.
+/// Returns the problem of a stateful instance that runs with its own volume on a host other than
+/// `home`, which holds the service's data.
 pub(super) fn second_copy_problem(exclusion: &Exclusion, home: &str) -> Problem {
     let Exclusion {
         service,
@@ -79,8 +82,8 @@ pub fn restore_advice(service: &str) -> String {
     )
 }
 
-/// Describes a forced copy that serves while the home is away. It looks like a restore until the
-/// home returns.
+/// Reports that a copy of a stateful service was forced to serve while `home`, the host with its
+/// data, is away. That looks like a restore until `home` returns.
 fn forced_copy_problem(service: &str, copy: &str, home: &str) -> Problem {
     Problem::warning(DATA_COMPONENT, format!("callers of {service} reach a copy on {copy}, but its data is on {home}"))
         .about(service)

@@ -11,9 +11,9 @@ use super::{
     instance_address::{is_host_address, is_loopback},
 };
 
-/// Returns the UDP ports of alive instances, ordered and by service, each with its ServicePort
-/// or 0. With `is_loopback_shared`, all hosts share one loopback interface. Second copies among the
-/// `excluded` are left out.
+/// Returns the sorted UDP ports of alive instances by service, each with its ServicePort or 0.
+/// `is_loopback_shared` means that all hosts share one loopback interface. Instances that
+/// `excluded` lists as second copies of a stateful service's data are left out.
 pub fn udp_endpoints(
     snapshot: &Snapshot,
     excluded: &[Exclusion],
@@ -54,7 +54,8 @@ pub fn udp_endpoints(
     let answers =
         |(_, endpoint): &(u16, Endpoint)| !snapshot.silent.contains_key(&*endpoint.hostname);
     for endpoints in by_service.values_mut() {
-        // As in routes, the instances of silent hosts count only if there are no others.
+        // As in routes, instances on silent hosts (just declared dead, but may still return) only
+        // count if there are no others.
         if endpoints.iter().any(answers) {
             endpoints.retain(answers);
         }

@@ -1,7 +1,9 @@
-//! The ports to which this host forwards guests: those of its own instances, and those on other
-//! hosts that a guest cannot reach.
+//! The ports to which this host forwards the connections of guests (machines that use services
+//! without being cluster members). These are the ports of its own instances, and ports on other
+//! hosts that a guest cannot reach itself.
 //!
-//! A guest names a port by its tag, as members do. It derives the tags from the same records.
+//! Like a member, a guest identifies a port by its tunnel tag, a hash that it derives from the
+//! service record.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +14,8 @@ use super::{
     offered_ports::ServiceInstances,
 };
 
-/// Returns the ports of all services that one of the guests of `host` may use, by tag. `hostname`
-/// is that of `host`.
+/// Returns the service ports that any guest (non-member client machine) of `host` may use, by
+/// tunnel tag. `hostname` is the name of `host`.
 pub(super) fn guest_targets(
     services: &BTreeMap<String, ServiceInstances>,
     host: &LocalHost,

@@ -1,32 +1,39 @@
-//! Routes from ServicePorts to endpoints. This crate alone decides ports, modes and collisions;
-//! every data plane applies its result.
+//! Derives the routes from ServicePorts to endpoints. This crate alone decides ports, proxy modes
+//! and port conflicts; every data plane applies its result.
 //!
 //! The decisions, in this order:
-//! 1. Every instance that is not gone counts, regardless of its health. Each of its ports with a
-//!    ServicePort is a claim, separately for TCP and UDP. Tombstones and the instances of a dead
-//!    host are gone, unless that is only [silent](catalog::SilentHost).
+//!
+//! 1. Each port with a ServicePort is a *claim* on that ServicePort, separately for TCP and UDP.
+//!    The instance's health does not matter. Tombstones make no claims. Nor do the instances of a
+//!    dead host, unless that host is only [silent](catalog::SilentHost).
 //! 2. A claim that cannot receive traffic (no address, no real port, an unknown mode) is left out.
 //!    It neither owns a port nor sets a mode: otherwise it would block other services.
-//! 3. The mode of a service is that of its strongest claim ([`port_ownership`]); instances with
+//! 3. A service gets the proxy mode of its strongest claim ([`port_ownership`]). Instances with
 //!    another mode are left out. UDP ports have no mode.
-//! 4. A ServicePort belongs to the service of its strongest claim. If all claims wait, it has no
-//!    owner and no route.
-//! 5. The endpoints are the alive instances of the owner. A port without endpoints is vacant: in
-//!    http and ws mode it has a route without endpoints, which data planes answer with 503; in tcp
-//!    mode it has no route. Instances of silent hosts are endpoints only if there are no others.
+//! 4. A ServicePort belongs to the service with the strongest claim. If all claims are in the
+//!    waiting state, the port has no owner and no route.
+//! 5. The endpoints are the alive instances of the owner. Instances of silent hosts are endpoints
+//!    only if there are no others.
+//! 6. A port without endpoints is *vacant*. In http and ws mode it keeps an empty route, for which
+//!    data planes respond with 503. In tcp mode it has no route.
 //!
-//! The result depends neither on refresh timestamps nor on the order of arrival, so every host
-//! derives the same routes from the same records, with these exceptions. A claim at a host-local
-//! address (loopback, Docker's bridge, or the bind address of services) is only routed on its own
-//! host. Services can prefer nearby instances ([`locality`], [`loopback_instances`]), and all
-//! prefer hosts that this one can reach. Private ports of other hosts, and all their ports if
-//! either host is private, are reached through [`tunnels`]. And each host decides the
-//! [placement](port_placement) of a port. The real port may differ between instances, and an
-//! instance may offer one ServicePort at several addresses.
+//! The real port may differ between instances, and an instance may offer one ServicePort at several
+//! addresses.
 //!
-//! Project services have [named routes](project_routes). For a stateful one, only the instances on
-//! its [home](catalog::Homes) count. Labels can change the [load balancing](balancing_labels) of a
-//! route.
+//! The result depends neither on refresh timestamps nor on the order in which records arrive. Every
+//! host thus derives the same routes from the same records, with these exceptions:
+//!
+//! - A claim at a host-local address (loopback, Docker's bridge, or the bind address of services)
+//!   is only routed on its own host.
+//! - Services can prefer nearby instances ([`locality`], [`loopback_instances`]), and all services
+//!   prefer hosts that this one can reach.
+//! - Private ports of other hosts are reached through [`tunnels`]. If either host is private, all
+//!   ports are.
+//! - Each host decides which of its proxies serves a port ([`port_placement`]).
+//!
+//! Services of multi-host Compose projects also have [routes by name](project_routes). For a
+//! stateful service, only the instances on its [home](catalog::Homes), the host with its data, are
+//! routed. Labels can change the [load balancing](balancing_labels) of a route.
 
 mod balancing_labels;
 mod cow_port_map;
@@ -97,8 +104,9 @@ pub struct Routes {
     /// Former addresses of the instances in `retained_instances`, with their tokens. Connections to
     /// these addresses must be closed.
     pub former_addresses: Arc<BTreeSet<(u64, IpAddr)>>,
-    /// A [`Route::home_token`] for each recorded home. Connections to a home last as long as its
-    /// token, whatever its health.
+    /// A [`Route::home_token`] for each recorded home (the host that holds a stateful service's
+    /// data). Connections to a home stay open as long as its token is in this set, even if the
+    /// instance is unhealthy.
     pub homes: Arc<BTreeSet<u64>>,
     /// Vacant ports in tcp mode, which have no route. Their clients must be refused explicitly,
     /// since a process on this host may listen on the same port number.
@@ -135,8 +143,9 @@ pub struct Route {
     /// Alive instances that only get requests when no endpoint responds, because the endpoints are
     /// nearer or this host cannot connect to these instances' hosts.
     pub reserve: Vec<Endpoint>,
-    /// Instances of [silent hosts](catalog::SilentHost) for which clients wait. They are also the
-    /// endpoints if the route has no others; otherwise only their sticky sessions wait.
+    /// Instances on [silent hosts](catalog::SilentHost) whose clients wait for the host to return.
+    /// If the route has no other instances, these are also its endpoints. Otherwise only clients
+    /// with a sticky session on them wait.
     pub silent: Vec<Endpoint>,
     /// Which proxy on this host serves the port, and how clients reach that proxy.
     pub placement: PortPlacement,
@@ -145,7 +154,7 @@ pub struct Route {
     pub is_private: bool,
     /// Present if an instance has `Sticky`, `SidecarBackup` or `OnUnhealthy`.
     pub balancing: Option<Box<Balancing>>,
-    /// The recorded home of the service, if it is stateful.
+    /// For a stateful service, its recorded home: the host that holds its data.
     pub home: Option<String>,
 }
 
@@ -174,8 +183,8 @@ impl Route {
         route
     }
 
-    /// If `endpoint` is on the service's home, returns that home's token. Connections to the
-    /// endpoint are closed when the token leaves [`Routes::homes`].
+    /// If `endpoint` is on the service's home (the host that holds its data), returns that home's
+    /// token. Connections to the endpoint are closed when the token leaves [`Routes::homes`].
     pub fn home_token(&self, endpoint: &Endpoint) -> Option<u64> {
         let home = self
             .home
@@ -280,7 +289,7 @@ pub enum ExclusionReason {
     NoKey,
     /// The instance needs a tunnel, but its host accepts none.
     NoTunnel,
-    /// The instance is stateful, and its service's home is this other host.
+    /// The instance is stateful, but its service's data is on the other host named here.
     SecondCopy(String),
 }
 
@@ -413,8 +422,8 @@ impl Routes {
         }
     }
 
-    /// Returns the routes without the endpoints behind tunnels, for a proxy that would send its
-    /// clients' data to gossip ports.
+    /// Returns the routes without the endpoints behind tunnels, for a proxy that does not support
+    /// tunnels. Such a proxy would send its clients' data straight to the other host's gossip port.
     #[must_use]
     pub fn without_tunnels(&self) -> Self {
         let mut routes = self.clone();

@@ -3,12 +3,14 @@
 //! **Rule:** requests go to the nearest instances, but no instance gets more than twice its even
 //! share. The excess spills over to the next nearest.
 //!
-//! An instance's even share is what it would get if all hosts sent equally many requests, spread
-//! over all instances by weight. So the preference weakens when few nearby instances are healthy,
-//! and no host needs to know another's load: each computes what all hosts send, in widening
-//! [locality tiers](LocalityTiers) (host, zone, region, cluster). The instances in a tier first
-//! serve that tier's hosts, as far as the narrower tiers have left requests and capacity. Instances
-//! that get no requests are the reserve, which a data plane uses when no other instance responds.
+//! An instance's *even share* is the load that it would get if all hosts sent equally many
+//! requests, and spread them over all instances by weight. The cap weakens the preference when few
+//! nearby instances are healthy.
+//!
+//! No host needs to know another's actual load. Each host simulates the requests of all hosts, in
+//! widening [locality tiers](LocalityTiers): host, zone, region, cluster. In each tier, the
+//! requests that are still unassigned go to the instances that still have capacity. Instances that
+//! get no requests form the *reserve*, which a data plane uses when no other instance responds.
 //!
 //! When nearby instances come back, their share ramps up over [`RAMP_UP_TIME`]. When they leave,
 //! the change is immediate.
@@ -29,7 +31,7 @@ const OVERLOAD_MAX: f64 = 2.0;
 /// Capacity assumed for a full instance, as a fraction of its limit, since the other instances may
 /// only be ramping up.
 const CAPACITY_MIN: f64 = 1e-6;
-/// A distance whose share of the requests is at most this gets none.
+/// If the instances at some distance would get at most this share of the requests, they get none.
 const SHARE_MIN: f64 = 0.001;
 /// Duration of the ramp-up to nearby instances that have come back, and its number of steps.
 const RAMP_UP_TIME: Duration = Duration::from_secs(10);

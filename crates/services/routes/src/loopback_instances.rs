@@ -1,8 +1,8 @@
 //! Instances that are published only at a loopback address, such as a cache on each host.
 //!
-//! Such an instance is meant for its own host. While it is in the route, those of other hosts are
-//! the reserve; a host without one reaches them through tunnels. Instances with other addresses
-//! keep their share.
+//! Such an instance is meant for clients on its own host. While a host has one in its route, the
+//! loopback instances of other hosts are only a reserve. A host without its own reaches the others
+//! through tunnels. Instances with other addresses keep their share.
 
 use catalog::{ClaimState, LocalityPolicy, Port};
 

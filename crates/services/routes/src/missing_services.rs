@@ -36,8 +36,8 @@ fn missing_service_problem(name: &str) -> Problem {
         .run(format!("sidecar explain {}", shell_quote(name)))
 }
 
-/// Reports a service whose home has left the cluster or was forgotten. Unlike a dead host's
-/// records, such a host's records soon disappear.
+/// Reports a stateful service whose home (the host with its data) has left the cluster or was
+/// forgotten. Unlike a dead host's records, such a host's records soon disappear.
 fn departed_home_problem(name: &str, host: &LocalHost, snapshot: &Snapshot) -> Option<Problem> {
     // Without a gossip key, it is this host that is outside the cluster. Advice to restore the data
     // would then create a second copy.
@@ -87,11 +87,11 @@ fn blocked_callers_problem(name: &str) -> Problem {
         .fix("start it on its host, or place it on a host and deploy again")
 }
 
-/// Whether the service `other` may be the service `name`, in the same Compose file under another
-/// project's name.
+/// Whether the service `other` may be the same Compose service as `name`, deployed under another
+/// project name.
 ///
-/// Both are `PROJECT/SERVICE`. `services` are those of this project, and `announced` those that the
-/// other one announces.
+/// Both have the form `PROJECT/SERVICE`. `services` lists the services of `name`'s project, and
+/// `announced` those that `other`'s project announces.
 pub fn is_counterpart<'a>(
     name: &str,
     services: &BTreeSet<String>,

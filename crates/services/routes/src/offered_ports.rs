@@ -69,7 +69,8 @@ pub(super) struct OfferedPort {
 }
 
 impl ServiceInstances {
-    /// Returns the offers of all instances, except second copies of the service's data.
+    /// Returns the ports of all instances, except stateful instances on a host other than the one
+    /// that holds the service's data.
     pub(super) fn routable_offers(&self) -> impl Iterator<Item = &InstancePorts> + Clone {
         let offers = self.offers.iter();
         offers.filter(|offer| self.home_if_second_copy(&offer.service).is_none())
@@ -81,15 +82,16 @@ impl ServiceInstances {
         self.routable_offers().map(|offer| &*offer.service)
     }
 
-    /// Returns the home of the service, if the instance is a second copy of its data.
+    /// If the instance is stateful but runs on the wrong host, returns the service's home: the host
+    /// that holds its data.
     fn home_if_second_copy(&self, instance: &Service) -> Option<&str> {
         let home = self.home.as_deref()?;
         (instance.traits.needs_home() && instance.hostname != home).then_some(home)
     }
 
-    /// Sets the service's home. Without a `recorded` one, the host of the oldest stateful instance
-    /// is used, as in version 0.4.0. Health is ignored: a failed check must not send clients to an
-    /// empty database.
+    /// Sets the service's home, the host that holds its data. Without a `recorded` one, the host of
+    /// the oldest stateful instance is used, as in version 0.4.0. Health is ignored: a failed check
+    /// must not send clients to an empty database.
     pub(super) fn select_home(&mut self, recorded: Option<&str>) {
         let instances = self.offers.iter().map(|offer| &*offer.service);
         let copies = instances.filter(|instance| instance.traits.needs_home());
@@ -142,8 +144,9 @@ impl ServiceInstances {
         route
     }
 
-    /// Takes the instances of silent hosts out of a route that has others, and lists those for
-    /// which clients wait.
+    /// Removes the instances of silent hosts (just declared dead, but may still return) from a
+    /// route that has other endpoints. Lists those whose clients wait for the host in
+    /// [`Route::silent`].
     fn separate_silent_instances(&self, route: &mut Route) {
         let mut hosts = BTreeSet::new();
         for offer in self.offers.iter().filter(|offer| offer.silence.is_some()) {

@@ -1,15 +1,17 @@
-//! Ownership of ServicePorts, and of the mode of a service.
+//! Decides which service owns a ServicePort, and which proxy mode a service has.
 //!
 //! A port belongs to a service, not to one of its containers. Ownership depends on history: which
 //! service had the port, and since when it has had no instance. A host that joins later does not
-//! know that history, and clocks differ. So only a record's origin evaluates the history
-//! ([`LocalClaims`]), and writes the result into the record as each port's [`ClaimState`]. All
-//! hosts then derive the owner from the live records alone, with the functions in this file.
+//! know that history, and clocks differ. Therefore only the host that runs an instance evaluates
+//! the history ([`LocalClaims`]). It writes the result into the instance's record, as each port's
+//! [`ClaimState`]. All hosts then derive the owner from the live records alone, with the functions
+//! in this file.
 //!
-//! The strongest claim wins: by state, then by the age of its instance. Normally all claims but one
-//! service's are waiting, so age is irrelevant. Age decides between claims that were made without
-//! knowing of each other, until the weaker one's origin has seen the other. It also decides against
-//! the claims of older agents and Go Sidecars, which never wait.
+//! The strongest claim wins: claims are ranked by state, then by the age of their instance.
+//! Normally only one service's claims are not waiting, so age is irrelevant. Age matters in two
+//! cases. Two hosts may claim a port without knowing of each other; age then decides until the
+//! weaker claim's host has seen the other claim. And the claims of older agents and of Go Sidecar
+//! never wait.
 //!
 //! An instance's current health never counts: otherwise a failed check would route the owner's
 //! clients to another service.

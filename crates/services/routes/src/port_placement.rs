@@ -1,15 +1,15 @@
 //! Placement of a ServicePort on this host: which proxy serves it, and how clients reach that
 //! proxy.
 //!
-//! The first row that applies:
+//! The first matching row decides:
 //!
 //! | the port | [`PortPlacement`] | [`Intake`] without steering |
 //! |---|---|---|
-//! | a container of this host publishes its number, and packets cannot be redirected | `Unserved` | none |
-//! | a container of this host publishes its number, or an instance has it as its real port | `Builtin` | `Redirected` |
-//! | was redirected, and its route has lasted since | `Builtin` | `Redirected` |
-//! | TCP with a private instance or a `Balancing`, beside HAProxy or Envoy | `Builtin` | `Redirected` |
-//! | any other with such an instance, or with a `Balancing` beside these | `Builtin` | `Direct` |
+//! | a local container publishes the same port number, and packets cannot be redirected | `Unserved` | none |
+//! | a local container publishes the same port number, or an instance listens on it | `Builtin` | `Redirected` |
+//! | it was redirected before, and its route has existed ever since | `Builtin` | `Redirected` |
+//! | it is TCP, the host uses HAProxy or Envoy, and the route has a private instance or `Balancing` settings | `Builtin` | `Redirected` |
+//! | the route has a private instance, or has `Balancing` settings on a host with HAProxy or Envoy | `Builtin` | `Direct` |
 //! | any other | `AnyProxy` | `Direct` |
 //!
 //! A host that cannot redirect packets skips the rows with `Redirected`.
@@ -17,7 +17,7 @@
 //! Where the host allows it, the built-in proxy prefers to *steer* its TCP ports with BPF, and then
 //! does not bind the port number at all.
 //!
-//! The order in which proxies release and take a port is in `control::succession`.
+//! The order in which proxies release and take over a port is decided in `drivers::takeover`.
 //!
 //! A service that begins to use tunnels moves from HAProxy or Envoy to the built-in proxy, and back
 //! at a later restart of the agent.
@@ -27,15 +27,15 @@ use serde::{Deserialize, Serialize};
 
 use super::{Balancing, Destination, PortKey, is_loopback};
 
-/// Way in which clients reach the socket of a ServicePort.
+/// How clients' connections to a ServicePort reach the proxy's socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Intake {
-    /// The socket has the number of the port, which no other program can then have.
+    /// The socket is bound to the port number itself, which no other process can then use.
     Direct,
-    /// nf_tables translates packets to the socket's number.
+    /// nftables redirects the packets to the port that the socket is bound to.
     Redirected,
-    /// A BPF program gives connections to the socket, and no packet changes.
+    /// A BPF program steers connections to the socket, without rewriting any packet.
     Steered,
 }
 
@@ -154,7 +154,8 @@ pub(super) fn placement(
     let number_use = uses.max().unwrap_or(NumberUse::None);
     // A container that publishes the number must be able to start again at any time.
     let is_published = host.published.contains(&port) && number_use != NumberUse::AtBindAddress;
-    // HAProxy or Envoy may keep listening on the port until it has these routes, or longer.
+    // When the built-in proxy takes over a port, HAProxy or Envoy may keep listening on it until it
+    // has received the new routes, or longer.
     let is_held_by_other_proxy = needs_builtin && host.has_other_proxy && port.0 == Protocol::Tcp;
     // Stay redirected: the container that needed the port number has probably only stopped briefly.
     let was_redirected = previous.and_then(PortPlacement::fallback) == Some(Intake::Redirected);

@@ -24,7 +24,7 @@ pub(super) fn problems(
     snapshot: &Snapshot,
 ) -> Vec<Problem> {
     let local = &host.projects;
-    // The home counts even while the service is stopped there.
+    // The service's home (the host with its data) counts even while the service is stopped there.
     let other_data_hosts = |name: &str| {
         let running = named.get(name).into_iter();
         let running = running.flat_map(|service| &service.data_hosts);
@@ -149,8 +149,9 @@ fn uncovered_container_problem(
     )
 }
 
-/// Reports a running tool service. Only a warning: it has our labels, so the cluster knows about
-/// its data, and it may be a backup that exits by itself.
+/// Reports a running tool service (one meant for `docker compose run`). Only a warning: the
+/// container has Sidecar's labels, so the cluster knows about its data, and it may be a backup job
+/// that exits by itself.
 fn running_tool_problem(name: &str, what: String) -> Problem {
     Problem::warning("compose", what)
         .about(name)

@@ -1,13 +1,14 @@
-//! Routes of the services of projects, which clients reach by name through a stand-in.
+//! Routes to the services of multi-host Compose projects. Clients reach such a service by name,
+//! through a stand-in: a local container that forwards to it.
 //!
-//! Their ports belong to one service each, so they have no owner and no placement. Only the
-//! built-in proxy serves them.
+//! Each port belongs to one service, so these routes need no port ownership and no port placement.
+//! Only the built-in proxy serves them.
 //!
-//! With plain Compose, a failing `healthcheck` does not block traffic. So many health checks are
-//! broken, and those of clustered services only pass while the members can reach each other. While
-//! no instance is healthy, the [fallbacks](catalog::Tags::is_fallback) therefore get the traffic.
-//! Their status and the service's availability do not change, so anything that waits for health
-//! keeps waiting.
+//! With plain Compose, a failing `healthcheck` does not block traffic. As a result, many broken
+//! health checks go unnoticed. Also, the checks of clustered services only pass once the members
+//! can reach each other. While no instance is healthy, traffic therefore goes to the unhealthy
+//! instances that are marked as [fallbacks](catalog::Tags::is_fallback). Their status and the
+//! service's availability do not change, so anything that waits for health keeps waiting.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

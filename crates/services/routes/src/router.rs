@@ -1,5 +1,5 @@
-//! Incremental route computation. Only changes are recomputed: the services of the instances that
-//! differ between snapshots, and the ports that these services claim or claimed.
+//! Incremental route computation. For each new snapshot, only the services with a changed instance
+//! are recomputed, along with the ports that they claim now or claimed before.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -148,7 +148,8 @@ impl Router {
                 instances.select_home(self.host.homes.host_of(name));
             }
         }
-        // Guests use the instances of other hosts, too.
+        // Tunnel targets for guests (non-member client machines) include the instances of other
+        // hosts, so any changed service affects them.
         self.are_tunnels_due |= !names.is_empty() && !self.host.tunnel_trust.guests.is_empty();
         if self.are_tunnels_due || !hosts.is_empty() {
             self.update_tunnels(snapshot);
@@ -322,8 +323,8 @@ impl Router {
         let own = own.filter(|_| !tunnels.keys.is_empty()).into_iter();
         let mut peers = snapshot.tunnel_hosts.values();
         let is_any_private = self.host.is_private || peers.any(|peer| peer.is_private);
-        // Leave out copies away from the home, so that even an agent that does not know the home
-        // cannot reach them.
+        // Leave out stateful instances that are not on the host with the service's data. Then even
+        // an agent that does not know that host cannot reach them.
         let served = own.flat_map(|host| host.live());
         for service in served.filter(|service| !self.host.homes.excludes(service)) {
             for port in service.port_list() {

@@ -2,12 +2,13 @@
 //! reaches only that instance.
 //!
 //! Health, draining and locality are ignored. An instance that this host cannot reach is a target
-//! without a destination, so that Prometheus shows it as down. So is an instance on a dead host
-//! while that host is listed, unless its service has a new home.
+//! without a destination, so that Prometheus shows it as down. The same goes for an instance on a
+//! dead host, while that host is still listed and unless the service's data has a new home host.
 //!
-//! A container's address may be reused by another container. On this host, the address ownership
-//! tells them apart. Through a tunnel, the tag rules out other services, and a host withdraws a
-//! container's record when it announces that service's next one.
+//! Docker may reuse a container's IP address, so a scrape could reach the wrong container. On this
+//! host, the recorded address ownership prevents that. On another host, the tunnel's tag rules out
+//! containers of other services. For the same service, that host withdraws the old container's
+//! record when it announces the new one.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 

@@ -1,9 +1,9 @@
-//! Use of tunnels: the ports of other hosts that need one, and the ports of this host to which one
-//! may lead.
+//! Decides which ports of other hosts are reached through a tunnel, and which ports of this host
+//! tunnels may lead to.
 //!
-//! A tunnel is used for a private port, and for every port if one of the two hosts is private. Its
-//! sender names the port by a [tag](TunneledPort::tag). The receiver looks that up among the ports
-//! that its own host announces.
+//! A tunnel is used for a private port, and for every port if one of the two hosts is private. The
+//! connecting host identifies the port by a hash, its [tag](TunneledPort::tag). The receiving host
+//! looks that tag up among the ports that it announces itself.
 
 use std::{
     collections::BTreeMap,
@@ -53,7 +53,7 @@ pub struct Tunnels {
     /// Ports of this host's instances, by tag. Unhealthy ones count: another host may still route
     /// to them.
     pub targets: BTreeMap<u64, TunnelTarget>,
-    /// Ports that guests may use, by tag.
+    /// Ports that guests (non-member client machines) may use, by tunnel tag.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub guest_targets: BTreeMap<u64, GuestTarget>,
     /// Whether another host or a guest would use a tunnel for one of the targets.
@@ -74,7 +74,7 @@ pub struct TunnelTarget {
     pub residence: Option<AddressOwnership>,
 }
 
-/// Port of an instance that some guest may use.
+/// A port of an instance that some guest (a client machine outside the cluster) may use.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestTarget {
     /// Name of the port's service.

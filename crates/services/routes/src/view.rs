@@ -33,7 +33,8 @@ pub struct View {
 impl View {
     /// The only entry of `pending_steps` until the writer has published a view.
     pub const START: &'static str = "start";
-    /// The pending part of a host or guest whose catalog may be stale.
+    /// The entry of `pending_steps` while this host's copy of the catalog may be stale, because it
+    /// is waiting for changes from a cluster member.
     pub const CHANGES: &'static str = "changes from a member";
 
     /// Returns the initial state, without records.

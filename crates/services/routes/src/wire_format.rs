@@ -1,8 +1,8 @@
 //! Encodes routes and placements in the messages to proxy processes, which may run another version.
 //!
-//! The messages describe a [`PortPlacement`] with four fields. No proxy needs to know why it serves
-//! a port, so `is_withheld` is only set where the other fields do not already imply the built-in
-//! proxy.
+//! The messages describe a [`PortPlacement`] with four fields. One of them, `is_withheld`, assigns
+//! the port to the built-in proxy. It is only set if the other fields do not already imply that,
+//! since no proxy needs to know why it serves a port.
 
 use std::borrow::Cow;
 

@@ -1,26 +1,30 @@
-//! Decides the state of this host's claims on ServicePorts, by the following rules. Pure.
+//! Decides whether each of this host's claims on a ServicePort holds the port or waits for it.
+//! Pure.
+//!
+//! Two claims conflict if different services want the same port, or if instances of one service
+//! want different proxy modes. The rules:
 //!
 //! 1. A new claim waits while a conflicting claim holds the port or the mode, unless its own
 //!    service holds them too.
-//! 2. A port whose holder has gone is reserved for that service for a minute, unless the holder was
-//!    draining. The minute runs on the waiting host's monotonic clock. A mode is not reserved,
-//!    since a deploy may change it. A reservation does not block the same [`Workload`] under a new
-//!    name.
-//! 3. A waiting claim takes a free port only while its check passes.
-//! 4. A claim that has never passed a check yields to any conflicting claim once its check has
-//!    failed.
+//! 2. When the holder of a port goes away, the port stays reserved for its service for a minute,
+//!    unless the holder was draining. The waiting host measures that minute on its monotonic clock.
+//!    A mode is not reserved, since a deploy may change it. A reservation does not block the same
+//!    [`Workload`] under a new service name.
+//! 3. A waiting claim takes a free port only while its health check passes.
+//! 4. A claim that has never passed a health check yields to any conflicting claim once its check
+//!    has failed.
 //! 5. If two conflicting claims both hold, the weaker one by [`ClaimRank`] starts to wait.
-//! 6. A holder that has served may lose its ports but remain, as a container without an address
-//!    does in a restart loop. Waiting claims keep waiting while it has no port at all, and for a
-//!    minute after it lost this one.
+//! 6. A holder that has served may lose its ports but still exist, like a container in a restart
+//!    loop, which has no address. Waiting claims keep waiting while the holder has no port at all,
+//!    and for a minute after it lost the contested port.
 //!
-//! A host that is cut off cannot tell that from the death of the owner's host. So a claim that
-//! takes a port from a lost host is only [`ClaimState::Acting`], and gives it back by rule 5 when
-//! that host returns.
+//! A host cannot tell whether it is cut off or the owner's host has died. A claim that takes a port
+//! from a lost host therefore only gets the weaker state [`ClaimState::Acting`]. By rule 5, it
+//! gives the port back when that host returns.
 //!
-//! State exchanges carry no tombstones, so an agent only knows the reservations that began while it
-//! was running. Claims that were waiting before it started wait for a minute; a new claim on such a
-//! host takes a reserved port.
+//! A full state sync carries no tombstones, so an agent only knows the reservations that began
+//! while it was running. Claims that were already waiting when the agent started wait for a minute.
+//! A new claim on such a host may take a port that is still reserved.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -289,12 +293,12 @@ impl LocalClaims {
         self.waits.deadlines().next().map(|(until, _)| *until)
     }
 
-    /// Decides a claim of these instances of this host, given all live records that concern it.
-    /// Returns whether its state has changed.
+    /// Decides the state of a claim that `contenders`, instances of this host, make. `records` are
+    /// all live records that concern the claim. Returns whether the state has changed.
     ///
-    /// Instances older than this agent may have held the port under a previous agent that left no
-    /// trace of it. They compete by age, as they did then, with a holder whose claim
-    /// `may_be_junior`.
+    /// An instance that is older than this agent may have held the port under a previous agent that
+    /// left no trace of it. Such an instance does not wait like a new one: it competes with the
+    /// current holder by age, if `may_be_junior` returns true for that holder.
     pub fn decide(
         &mut self,
         claim: &PortClaim,
@@ -359,9 +363,9 @@ impl LocalClaims {
         before != Some(decided.claim_state())
     }
 
-    /// Once a minute, forgets the reservations that have ended, and the claims that were not
-    /// `in_use` twice in a row. The delay keeps a local state while a container is replaced, and
-    /// while a host shuts down or starts its containers.
+    /// Once a minute, forgets expired reservations, and claims that were missing from `in_use` in
+    /// two consecutive sweeps. Waiting for the second sweep keeps a claim's state while its
+    /// container is replaced, and while a host shuts down or starts its containers.
     pub fn sweep(&mut self, in_use: impl FnOnce() -> BTreeSet<PortClaim>, now: Instant) {
         if now < *self.swept_at.get_or_insert(now) + RESERVED_FOR {
             return;

@@ -37,8 +37,8 @@ pub(super) struct Reservations {
 }
 
 impl Reservations {
-    /// Returns the state with which the service of a claim has left its port, while that is
-    /// reserved for it.
+    /// If the claim's port is still reserved for its service, returns the claim state that the
+    /// service had when it left the port.
     pub(super) fn state_of(&self, claim: &PortClaim, now: Instant) -> Option<ClaimState> {
         let own = self.by_claim.get(claim).filter(|own| own.until > now);
         own.map(|own| own.claim_state)
