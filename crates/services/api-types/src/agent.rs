@@ -8,11 +8,11 @@ use routes::View;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Status of an agent. Without `ready`, a document is not that of an agent.
+/// Status of an agent. A response without `ready` does not come from an agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AgentStatus {
     pub ready: bool,
-    /// The parts that are not ready yet.
+    /// The parts of the agent that are not ready yet.
     #[serde(default)]
     pub awaited: Vec<String>,
     /// Whether gossip is encrypted. Older agents do not report it.
@@ -44,10 +44,11 @@ impl AgentStatus {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct StandInDirectory {
-    /// Its path, as the agent sees it.
+    /// The directory's path, as the agent sees it.
     pub path: String,
     /// ID of the agent's container; null if it runs in none.
     pub container: Option<String>,
-    /// Whether jobs can ask for their locks there. Guests and older agents have none.
+    /// Whether Compose jobs can request their locks through this directory. False on guests and
+    /// older agents.
     pub locks: bool,
 }

@@ -18,31 +18,36 @@ pub struct Commanded {
     pub status: InstanceStatus,
     /// End of the drain, if it has one.
     pub until: Option<Timestamp>,
-    /// Null for a request without `wait`.
+    /// Which hosts have acknowledged the command; null for a request without `wait`.
     pub applied: Option<Applied>,
-    /// Whether its whole host is drained, which keeps it out of traffic; missing if not.
+    /// Whether the instance's whole host is drained, which keeps the instance out of traffic;
+    /// missing if not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub host_drained: bool,
-    /// Whether it is a job of `docker compose run`, which gets no traffic, so that the command had nothing to do; missing if not.
+    /// Whether the instance is a one-off container of `docker compose run`; missing if not. Such a
+    /// container gets no traffic, so the command had no effect.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub one_off: bool,
-    /// TCP connections that were still open after the time of `idle`. Missing without that parameter, and if the agent cannot
-    /// see them.
+    /// Number of TCP connections that were still open when the `idle` timeout expired. Missing
+    /// without that parameter, or if the agent cannot see the connections.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections: Option<usize>,
 }
 
-/// State of this host's turn to replace a service.
+/// State of this host's request for a service's deploy lock, which lets it replace the service's
+/// containers.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Turn {
-    /// `granted`: this host has it for 15 s. `held`: another host has it. `failed`: a host that grants it does not answer.
+    /// `granted`: this host has the lock for 15 s. `held`: another host has it. `failed`: a host
+    /// that must grant it did not respond.
     #[schemars(extend("enum" = TurnOutcome::WORDS))]
     pub outcome: TurnOutcome,
-    /// Reason why it is not granted.
+    /// Reason why the lock was not granted.
     pub reason: Option<String>,
 }
 
-/// State of the hold of this host's new instances of a service.
+/// State of a service's hold. A hold keeps traffic away from the service's new instances on this
+/// host.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Hold {
     /// Whether the service has a hold now.
@@ -61,7 +66,7 @@ pub struct HostCommanded {
     pub saved: bool,
     /// Instances of the host that have a ServicePort.
     pub instances: Vec<HostInstance>,
-    /// Their services that have no healthy instance on any host now.
+    /// The services of these instances that now have no healthy instance on any host.
     pub down: Vec<String>,
     pub applied: Applied,
 }
@@ -73,13 +78,14 @@ pub struct HostInstance {
     pub name: String,
     #[schemars(with = "Status")]
     pub status: InstanceStatus,
-    /// TCP connections that were still open at the end of a drain. Null if the agent cannot see them, and after an undrain.
+    /// Number of TCP connections that were still open at the end of a drain. Null if the agent
+    /// cannot see them, and after an undrain.
     pub connections: Option<usize>,
-    /// Up to four addresses from which they come.
+    /// Up to four client addresses of those open connections.
     pub clients: Vec<IpAddr>,
 }
 
-/// Hosts by their acknowledgement of a command.
+/// The hosts, grouped by whether they have acknowledged a command.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Applied {
@@ -88,7 +94,7 @@ pub struct Applied {
     pub not_asked: Vec<String>,
 }
 
-/// Outcome of a wait.
+/// Outcome of waiting for instances to reach a state on all hosts.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename = "Wait")]
 pub struct Waited {
@@ -99,13 +105,14 @@ pub struct Waited {
     pub instances: Vec<WaitedInstance>,
     /// Hosts that have confirmed.
     pub hosts: Vec<ConfirmedHost>,
-    /// Hosts that have not answered in time.
+    /// Hosts that have not responded in time.
     pub unconfirmed: Vec<String>,
-    /// Members that cannot confirm: Go Sidecars, other programs, and agents of older versions.
+    /// Members that cannot confirm: Go Sidecars, other gossip implementations, and agents of older
+    /// versions.
     pub not_asked: Vec<String>,
 }
 
-/// An instance that a wait is about.
+/// An instance that a wait request applies to.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct WaitedInstance {
     #[serde(flatten)]
@@ -117,11 +124,12 @@ pub struct WaitedInstance {
     pub standby: bool,
 }
 
-/// A host that has confirmed.
+/// A host that has confirmed the condition of a wait request.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct ConfirmedHost {
     pub name: String,
-    /// Time from the moment at which this agent knew the condition to be met.
+    /// Milliseconds from the moment this agent knew that the condition was met until the host
+    /// confirmed it.
     pub after_ms: f64,
 }
 
@@ -131,11 +139,11 @@ pub struct ConfirmedHost {
 pub struct ChangeReport {
     /// Whether the change is complete.
     pub done: bool,
-    /// Hosts that do not follow the change.
+    /// Hosts that have not applied the change.
     pub hosts: Vec<HostProblem>,
 }
 
-/// A host that does not follow a change of the gossip keys.
+/// A host that has not applied a change of the gossip keys.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct HostProblem {
     pub name: String,

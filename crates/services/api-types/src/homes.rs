@@ -1,18 +1,20 @@
-//! API types for the homes of stateful services.
+//! API types for homes. A home is the host that holds a stateful service's data.
 
 use catalog::HomeReason;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// The homes that this agent knows.
+/// The homes (the hosts that hold a stateful service's data) that this agent knows.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Homes {
-    /// Sorted by service.
+    /// The homes, sorted by service.
     pub homes: Vec<Home>,
-    /// Members with an agent before 0.5.0. They lead their callers to the oldest copy.
+    /// Members with an agent older than 0.5.0. They ignore homes, and route callers to the
+    /// service's oldest instance.
     pub older_agents: Vec<String>,
-    /// With `probe=true`: homes that are members, but have not answered just now.
+    /// With `probe=true`: the home hosts that are cluster members, but did not respond to the
+    /// probe.
     pub silent: Vec<String>,
 }
 
@@ -24,14 +26,15 @@ pub struct Home {
     pub host: String,
     /// Whether that host is a member now.
     pub is_member: bool,
-    /// Number of the decision. The highest one applies.
+    /// Sequence number of the decision that chose this home. The highest one applies.
     pub generation: u64,
     /// `first-start`, `oldest`, `rename`, `move`, `restore` or `command`.
     #[schemars(with = "String")]
     pub reason: HomeReason,
     /// Time of the decision, on the host that made it.
     pub since: String,
-    /// Hosts that were chosen in a partition and have lost. They may have taken writes.
+    /// Other hosts that were chosen as the home during a network partition, and were overruled.
+    /// They may have accepted writes.
     #[serde(default)]
     pub rivals: Vec<String>,
     /// Earlier homes, the latest first.
@@ -39,14 +42,14 @@ pub struct Home {
     pub former_hosts: Vec<String>,
 }
 
-/// The container engine that an agent watches.
+/// The identity of the Docker daemon that an agent watches.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct EngineIdentity {
     /// `Name`, `DockerRootDir` and `ID` of `docker info`, as far as they are known.
     pub identity: Vec<String>,
 }
 
-/// Result of a command that names or forgets a home.
+/// Result of a command that sets or forgets a service's home, the host that holds its data.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct HomeChange {
     pub service: String,
@@ -54,14 +57,15 @@ pub struct HomeChange {
     pub host: Option<String>,
     /// The home before the command.
     pub previous: Option<String>,
-    /// Agents that did not answer, or could not store the decision. They learn it from the others.
+    /// Agents that did not respond, or could not store the decision. They learn it later from the
+    /// others.
     pub unconfirmed: Vec<String>,
-    /// Members with an agent before 0.5.0, which cannot follow it.
+    /// Members with an agent older than 0.5.0, which cannot apply the decision.
     pub older_agents: Vec<String>,
 }
 
 impl Homes {
-    /// Returns the home of a service.
+    /// Returns the home of a service: the host that holds its data.
     pub fn for_service(&self, service: &str) -> Option<&Home> {
         self.homes.iter().find(|home| home.service == service)
     }

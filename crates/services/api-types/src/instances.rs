@@ -15,7 +15,7 @@ pub struct Instances<I = Instance> {
     /// Number of changes that this agent has seen.
     #[serde(default)]
     pub version: u64,
-    /// Name of the service; only in the document of one service.
+    /// Name of the service; only in the response for a single service.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     pub instances: Vec<I>,
@@ -34,7 +34,8 @@ pub struct Instance {
     pub hostname: String,
     #[schemars(with = "Status")]
     pub status: InstanceStatus,
-    /// True for a tombstone that was not removed: its host is dead. Otherwise missing, as it is in events.
+    /// True if the instance is a tombstone because its host is dead, not because it was removed.
+    /// Otherwise missing, and always missing in events.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub down: bool,
     #[schemars(with = "Timestamp")]
@@ -47,7 +48,7 @@ pub struct Instance {
     #[schemars(range(min = 1))]
     pub weight: u8,
     pub ports: Vec<Port>,
-    /// Its label `Sticky`; missing without it.
+    /// Value of the instance's `Sticky` label; missing without that label.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sticky: Option<String>,
     /// True with the label `SidecarBackup`; otherwise missing.
@@ -56,12 +57,12 @@ pub struct Instance {
     /// True with the label `OnUnhealthy=close`; otherwise missing.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub closes: bool,
-    /// Only for an instance of `sidecar compose`.
+    /// The instance's Compose project; only present for an instance of `sidecar compose`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub project: Option<ProjectPart>,
 }
 
-/// Place of an instance in a Compose project on several hosts.
+/// The multi-host Compose project that an instance belongs to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ProjectPart {
@@ -81,7 +82,8 @@ pub struct Port {
     #[serde(rename = "type")]
     pub kind: Transport,
     pub port: u16,
-    /// 0 if it has none. A private port without one is a named port, to which stand-ins lead.
+    /// The ServicePort; 0 if there is none. A private port without one is a named port, which
+    /// stand-ins forward to.
     pub service_port: u16,
     pub ip: String,
     /// Only for a private port, whose address is valid on its own host alone: `tunnel` if other hosts reach it through a
@@ -235,16 +237,18 @@ pub struct InstanceDetail {
     /// Number of changes that this agent has seen.
     pub version: u64,
     pub instance: Instance,
-    /// Its health check; known only to the agent of its own host.
+    /// The instance's health check; only known to the agent on the instance's host.
     pub check: Option<CheckStatus>,
     /// Whether this agent runs on the instance's host. If not, `check` is null; request it from that host's agent.
     pub check_at_host: bool,
-    /// Evidence of the last failed check of an unhealthy instance, also from another host. Null if its host does not answer.
+    /// Description of the last failed check of an unhealthy instance, even on another host. Null if
+    /// that host does not respond.
     pub failure: Option<String>,
     /// Whether this agent routes to the instance, for each ServicePort.
     pub routes: Vec<InstanceRoute>,
-    /// Private TCP ports at which an instance of this host has had calls through the built-in proxy, from any host. Local calls
-    /// count only while it is routed. Missing if none is known.
+    /// The instance's private TCP ports that have been called through the built-in proxy, from any
+    /// host. Only known for an instance of this host. Calls from this host count only while the
+    /// instance is routed. Missing if no port is known.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub called_ports: BTreeSet<u16>,
 }
@@ -263,7 +267,7 @@ pub struct InstanceRoute {
 /// A container of the agent's host, whether it runs or not.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Container {
-    /// The beginning of its ID, which is its ID as an instance.
+    /// The container's short ID, which is also its instance ID.
     pub id: String,
     /// Name of its service.
     pub service: String,
@@ -272,7 +276,7 @@ pub struct Container {
     pub status: Option<InstanceStatus>,
 }
 
-/// The meanings of a name on the agent's host.
+/// The service and the containers that a name refers to on the agent's host.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Named {
     /// Number of instances of the service with this name, on all hosts and without removed ones.
@@ -282,7 +286,7 @@ pub struct Named {
     /// The last container with this name, if it was removed and its instance is still listed; otherwise missing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub removed: Option<Container>,
-    /// Reason why the containers are not known; missing if they are.
+    /// The error that prevented listing the containers; missing if there was none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
 }
