@@ -121,8 +121,8 @@ fn read(path: &Path, read: io::Result<Zeroizing<String>>) -> Result<Tokens, Toke
     parse_file(path, &text)
 }
 
-/// Updates `tokens` from the file until `shutdown`. Before the first successful read there are no
-/// tokens, so no token is accepted.
+/// Reloads the token file whenever it changes and publishes its tokens, until `shutdown`. Before
+/// the first successful read there are no tokens, so no token is accepted.
 pub async fn watch_token_file(
     path: PathBuf,
     tokens_tx: watch::Sender<Arc<Tokens>>,

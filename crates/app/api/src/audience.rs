@@ -1,8 +1,9 @@
 //! Redacts the arguments and output of health checks for remote clients without a token. No I/O.
 //!
-//! A command line, a header or a URL may hold a password, and errors, output and remedies may
-//! repeat it in any form. So instead of searching for secrets, every text that derives from a check
-//! is replaced as a whole. All accessors of such texts take an [`Audience`].
+//! A check's command line, header or URL may hold a password. Errors, check output and suggested
+//! fixes may repeat that password in any form, so searching for it would be unreliable. Instead,
+//! every text that derives from a check is replaced as a whole. Each function that returns such a
+//! text takes an [`Audience`].
 
 use health::{CheckEvidence, CheckStatus};
 use problem::Problem;

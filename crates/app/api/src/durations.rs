@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-/// Formats the time from `then` to `now`: `3 s`, `5 min`, `2 h`, `8 d`; `-` if one of them is no
-/// timestamp. A future time, possible with clocks that differ, counts as now.
+/// Formats the time from `then` to `now`: `3 s`, `5 min`, `2 h`, `8 d`; `-` if either is not a
+/// valid timestamp. If `then` is in the future because of clock skew, the age is zero.
 pub fn age(then: &str, now: &str) -> String {
     let (Ok(then), Ok(now)) = (then.parse::<Timestamp>(), now.parse::<Timestamp>()) else {
         return "-".to_owned();

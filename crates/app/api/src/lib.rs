@@ -1,7 +1,7 @@
 //! The agent's external interfaces: HTTP API and web UI, metrics, and webhooks.
 //!
-//! All of them read published snapshots and status. Only the commands of `http` change state: the
-//! catalog's writer receives them through a queue.
+//! They all read snapshots and status values that other parts of the agent publish. Only the
+//! commands in the `http` module change state; they are sent to the catalog writer through a queue.
 
 pub mod api_tokens;
 mod audience;

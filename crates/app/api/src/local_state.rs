@@ -1,10 +1,13 @@
-//! The catalog state as served to a client on this host, such as `sidecar haproxy-api`.
+//! Adapts the catalog state for a client on this host, such as `sidecar haproxy-api`.
 //!
-//! A static entry under the host's own name is announced at the advertised address, with a
-//! `Locality`. Clients of the state do not know about `Locality`, so they would spread a per-host
-//! service such as a cache over all hosts, and its server would no longer see them as local. They
-//! therefore get the loopback address that the name resolves to: for this host's instance and,
-//! while that is healthy, for the same service on other hosts.
+//! A static file entry may name the host itself, for a per-host service such as a cache. The agent
+//! announces that entry at the host's advertised address, with a `Locality` that keeps traffic on
+//! the host.
+//!
+//! Clients of the state document do not understand `Locality`. They would spread their requests
+//! over all hosts, and the server would no longer see them as local clients. So in their copy of
+//! the state, this host's instance has the loopback address that the host's name resolves to. While
+//! that instance is healthy, the same service's instances on other hosts get that address too.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +22,7 @@ use net::http_client::url_address;
 /// Identifies a port of a service across hosts: service name, protocol, real port and service port.
 type PortKey<'a> = (&'a str, &'a str, u16, u16);
 
-/// Returns a copy of the snapshot in which static entries under the host's own names have loopback
+/// Returns a copy of the snapshot in which static file entries that name this host have loopback
 /// addresses.
 pub(crate) fn for_local_client(snapshot: &Snapshot, host: &LocalHost) -> Snapshot {
     let mut local = snapshot.clone();
@@ -97,7 +100,8 @@ fn with_addresses(record: &Service, addresses: &BTreeMap<PortKey<'_>, IpAddr>) -
             .copied()
             .filter(|_| !port.is_private())
     };
-    // An instance without a `Locality` has an address of its own in the static file.
+    // No `Locality` means that the static file gives this instance an explicit address, which is
+    // kept.
     if record.locality.is_none()
         || record
             .port_list()

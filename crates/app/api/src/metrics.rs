@@ -38,7 +38,7 @@ pub struct Metrics {
     pub views_rx: watch::Receiver<Arc<View>>,
     /// The gossip node.
     pub gossip: memberlist::Handle,
-    /// Counters of the registry.
+    /// Counters of the catalog writer, such as the records received and sent.
     pub counters: Arc<Counters>,
     /// The status of all parts of the agent.
     pub status: LocalStatus,

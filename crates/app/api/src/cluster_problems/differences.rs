@@ -1,5 +1,5 @@
-//! Warnings about unfinished deploys, and about services that are not running where they are
-//! placed. No I/O.
+//! Warnings about unfinished deploys, and about services that are not running on the hosts to which
+//! they were deployed. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,8 +13,8 @@ use crate::schema::ClusterProblems;
 /// Maximum number of services named in one message.
 const NAMED_MAX: usize = 8;
 
-/// Adds the warnings to `document`, except for containers that match `is_reported`. Returns the
-/// projects whose deploy is in progress or unfinished.
+/// Adds warnings about unfinished deploys and stopped services to `document`, skipping containers
+/// that match `is_reported`. Returns the projects whose deploy is in progress or unfinished.
 pub(super) fn report<'a>(
     statuses: &[&'a ServiceStatus],
     is_reported: &dyn Fn(&str) -> bool,

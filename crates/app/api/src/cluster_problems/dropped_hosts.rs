@@ -1,9 +1,10 @@
-//! Detects hosts that a project no longer uses, although their last deploy still lists services. No
-//! I/O.
+//! Detects dropped hosts: hosts that were removed from a project, but whose last deploy record
+//! still lists its services. No I/O.
 //!
-//! `sidecar up` and `down` do not contact a host that is missing from `sidecar.yaml`, so only the
-//! other hosts of its last deploy can tell that it was dropped. No clocks are compared: if one of
-//! those peers has since completed a command without the host, that command was the later one.
+//! `sidecar up` and `sidecar down` do not contact a host that is missing from `sidecar.yaml`, so
+//! that host never learns of its removal. Only the other hosts of its last deploy know. If one of
+//! them reports a completed command that did not include the host, that command must be the newer
+//! one, and the host was dropped. No clocks need to be compared.
 
 use deploy_state::ServiceStatus;
 
@@ -34,7 +35,8 @@ pub(super) fn is_idle(status: &ServiceStatus, statuses: &[ServiceStatus]) -> boo
     of_project.all(|other| other.running().next().is_none())
 }
 
-/// Returns the statuses of a report without those that no longer apply.
+/// Returns the service statuses of a host's report, without the obsolete ones that remain from
+/// projects that no longer use the host.
 pub(super) fn current_statuses<'a>(
     report: &'a HostReport,
     reports: &Reports<'_>,

@@ -10,7 +10,8 @@ use super::releases::Release;
 #[serde(default)]
 pub struct HostReport {
     pub(super) problems: Vec<Problem>,
-    /// The releases that the host runs; `None` if its Docker daemon did not respond.
+    /// The image and revision of each service that the host runs; `None` if its Docker daemon did
+    /// not respond.
     pub(super) releases: Option<Vec<Release>>,
     pub(super) statuses: Vec<ServiceStatus>,
     pub(super) projects: Vec<ProjectHosts>,

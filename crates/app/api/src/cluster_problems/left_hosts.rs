@@ -1,5 +1,6 @@
-//! Reports hosts that left the cluster while running the last instances of a service. Their records
-//! look like those of a planned stop. No I/O.
+//! Reports hosts that left the cluster while running the last instances of a service. This needs
+//! its own check, because in the catalog such instances look as if they were stopped on purpose. No
+//! I/O.
 
 use std::time::Duration;
 
@@ -13,8 +14,8 @@ const LEAVE_WINDOW: Duration = Duration::from_secs(10);
 const HOSTS_MAX: usize = 16;
 const SERVICES_MAX: usize = 4;
 
-/// Returns one problem per such host. It clears when the host returns, its services run elsewhere,
-/// or the catalog forgets them.
+/// Returns one problem for each host that left with the last instances of a service. The problem
+/// clears when the host returns, its services run elsewhere, or the catalog forgets them.
 pub(super) fn problems(catalog: &Snapshot) -> Vec<Problem> {
     let mut by_name = None;
     let left = catalog.departed.values().filter(|host| !host.is_dead());

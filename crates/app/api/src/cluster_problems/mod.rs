@@ -1,13 +1,14 @@
 //! Collects the problems of the whole cluster with one query to each member. No host does any work
 //! until a client asks.
 //!
-//! - `merge`: builds the response from the members' reports
+//! Submodules:
+//!
+//! - `host_report`: one member's response to the query
+//! - `merge`: builds the API response from the members' reports
 //! - `left_hosts`: hosts that have left with the last instances of a service
-//! - `releases`: checks whether hosts run the same release
+//! - `releases`: checks whether the hosts of a service run the same image and revision
 //! - `differences`: unfinished deploys, and services that are not running
 //! - `dropped_hosts`: hosts that a project no longer uses
-//! - `deploys`: this host's last deploy of each project
-//! - `exits`: the last exit of each deployed container
 
 mod differences;
 mod dropped_hosts;
@@ -49,10 +50,11 @@ use crate::{
 
 /// Timeout for a member's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum number of service statuses in a report. Those with a difference come first.
+/// Maximum number of service statuses in a host's report. Services that differ from their last
+/// deploy come first.
 const STATUSES_MAX: usize = 256;
-/// Cache lifetime of the merged response, per host in the cluster. The query rate thus grows with
-/// neither the number of clients nor the number of hosts.
+/// The merged response is cached for this time multiplied by the number of hosts. As a result, the
+/// rate of queries to members does not grow with the number of clients or hosts.
 const CACHE_TTL_PER_HOST: Duration = Duration::from_millis(40);
 
 /// Query for another agent's [`HostReport`].
@@ -206,8 +208,8 @@ impl ProblemReader {
         Some(own?.into_iter().chain(of_peers).collect())
     }
 
-    /// Returns the deploy status of all projects on this host. Other hosts are queried only about a
-    /// project with nothing running here, since it may have dropped this host.
+    /// Returns the deploy status of all projects on this host. If a project has no running
+    /// container here, its other hosts are asked whether this host was removed from the project.
     pub(crate) async fn own_statuses(&self) -> Vec<ServiceStatus> {
         let statuses = self.deploys.compare(None, ENGINE_TIMEOUT).await;
         let own = HostReport {

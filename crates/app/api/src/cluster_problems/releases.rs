@@ -1,7 +1,7 @@
-//! Whether the hosts of a service run the same release. No I/O.
+//! Checks whether all hosts of a service run the same release (image and revision). No I/O.
 //!
-//! Two builds of the same source have different IDs, so only their revisions can show that they
-//! differ.
+//! Building the same source twice gives two different image IDs. So locally built images are
+//! compared by their revision, not by their ID.
 
 use catalog::Timestamp;
 use deploy_state::{DeployRecord, ProjectRevision, ServiceStatus};
@@ -29,7 +29,8 @@ pub(super) struct Release {
 pub(super) type HostRelease<'a> = (&'a str, &'a Release);
 
 impl Release {
-    /// Adds the revision and the time of its deploy to a running image.
+    /// Describes a running image, together with the revision and the time of the deploy that
+    /// started it.
     pub(super) fn new(
         image: ServiceImage,
         records: &[DeployRecord],
@@ -119,8 +120,8 @@ fn project_of(service: &str) -> &str {
     service.rsplit_once('/').unwrap_or_default().0
 }
 
-/// Returns the names of the services for which a host differs from the latest deploy, and a
-/// description of the hosts of the first such service.
+/// Finds the services for which some host runs another release than the most recently deployed one.
+/// Returns their names, and a description of what each host runs for the first of them.
 fn find_mismatches(
     services: &[(&str, Vec<HostRelease<'_>>)],
     now: Timestamp,

@@ -1,4 +1,5 @@
-//! Steps for a service with the labels `Sticky`, `SidecarBackup` or `OnUnhealthy`.
+//! Explanation steps for a service with the load-balancing labels `Sticky`, `SidecarBackup` or
+//! `OnUnhealthy`.
 
 use catalog::Sticky;
 use problem::{Finding, Problem};

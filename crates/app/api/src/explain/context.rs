@@ -35,9 +35,11 @@ pub struct ExplainContext {
     pub routes: Routes,
     pub local: Local,
     pub proxy: Proxy,
-    /// Descriptions of the failed health checks of [`ExplainContext::select_remote`].
+    /// Descriptions of the failed health checks of the selected instances on other hosts (see
+    /// [`ExplainContext::select_remote`]).
     pub failures: CheckFailures,
-    /// Containers of this host; needed only if the subject [`ExplainContext::is_missing`].
+    /// Containers of this host. Needed only if no instance matches the name or ID to explain (see
+    /// [`ExplainContext::is_missing`]).
     pub containers: Vec<ContainerDiagnosis>,
     /// API port of this agent, which other agents most likely use, too.
     pub api_port: u16,
@@ -45,7 +47,7 @@ pub struct ExplainContext {
     pub is_tls: bool,
 }
 
-/// Settings for querying a host's container engine.
+/// Settings for querying a host's Docker daemon.
 #[derive(Debug, Clone)]
 pub struct Engine {
     pub endpoint: EngineEndpoint,
@@ -54,8 +56,8 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Lists all containers. Returns none if the engine does not respond; the discovery source
-    /// reports that problem.
+    /// Lists all containers. Returns an empty list if the Docker daemon does not respond; the
+    /// Docker discovery source already reports that problem.
     pub async fn containers(&self) -> Vec<ContainerDiagnosis> {
         let listing =
             diagnose_containers(&self.endpoint, &self.naming, &self.resolver, ENGINE_TIMEOUT);
@@ -64,11 +66,12 @@ impl Engine {
 }
 
 impl ExplainContext {
-    /// Returns the instances that a subject selects. Names take precedence over ports, and ports
-    /// over prefixes of IDs.
+    /// Returns the instances that match `subject`, the user's argument. It is tried as a service
+    /// name first, then as a port, and then as an ID prefix.
     pub(super) fn select(&self, subject: &str) -> Vec<&Instance> {
         let is_id = self.instances.iter().any(|instance| instance.id == subject);
-        // Instances on dead hosts are tombstones too, but unlike removed ones they are selected.
+        // Keep the instances of dead hosts, although they are tombstones. Only removed instances
+        // are left out.
         let mut named = Vec::from_iter(self.instances.iter());
         named.retain(|instance| instance.name == subject && !instance.is_removed());
         if named.is_empty() {
@@ -111,8 +114,8 @@ impl ExplainContext {
         port_of(subject).is_none() && self.select(subject).into_iter().all(Instance::is_gone)
     }
 
-    /// Returns whether the agent itself announces the instance. A static file may name hosts that
-    /// have no agent.
+    /// Returns whether this agent announces the instance. That includes static file entries for
+    /// other hosts, which may have no agent.
     pub(super) fn is_own(&self, instance: &Instance) -> bool {
         instance.hostname == self.overview.hostname || self.check(instance).is_some()
     }
@@ -167,7 +170,8 @@ impl ExplainContext {
     /// Adds the command that explains an instance on its own host.
     pub(super) fn suggest_remote_explain(&self, instance: &Instance, problem: Problem) -> Problem {
         let command = format!("sidecar explain {}", shell_quote(&instance.id));
-        // A guest is not meant to reach the API of a host.
+        // Suggest no API address to a guest (a `sidecar connect` client outside the cluster): it is
+        // not meant to reach a host's API.
         let host = self
             .host(&instance.hostname)
             .filter(|_| self.overview.guest.is_none());
@@ -183,7 +187,8 @@ impl ExplainContext {
         problem.run(format!("{command} --addr {address}"))
     }
 
-    /// Returns the registered problems with the given part and subject, as explanation steps.
+    /// Returns the agent's current problems for a component (`part`) and subject, converted to
+    /// explanation steps.
     pub(super) fn problems(
         &self,
         (part, subject): (&str, &str),
@@ -199,8 +204,9 @@ impl ExplainContext {
             .collect()
     }
 
-    /// Returns the registered problems for `part` and `subject`, or the fallback `plain` if there
-    /// are none. Either way, `plain` sets the step name and result.
+    /// Returns the agent's current problems for a component (`part`) and `subject` as steps. If
+    /// there are none, returns the fallback problem `plain`. In both cases, the steps get their
+    /// name and result from `plain`.
     pub(super) fn registered_or(&self, part: &str, subject: &str, plain: Problem) -> Vec<Finding> {
         let plain = Finding::from(plain);
         let problems = self.problems((part, subject), &plain.step, plain.state);
@@ -210,7 +216,7 @@ impl ExplainContext {
         }
     }
 
-    /// Reports a discovery source.
+    /// Returns the explanation steps for the status of a discovery source.
     pub(super) fn source(&self, name: &str, source: &SourceStatus) -> Vec<Finding> {
         let what = source.describe(name);
         let Some(trouble) = &source.trouble else {
@@ -221,7 +227,8 @@ impl ExplainContext {
         self.registered_or(part, "", plain.run(DOCTOR))
     }
 
-    /// Reports the peers that match `is_concerned` and to which the agent's host cannot connect.
+    /// Returns steps for the peers that this host cannot connect to, limited to those that match
+    /// `is_concerned`.
     pub(super) fn unreachable_peer_steps(
         &self,
         state: Mark,

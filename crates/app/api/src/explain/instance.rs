@@ -66,7 +66,8 @@ pub(super) fn explain(instance: &Instance, world: &ExplainContext) -> Part {
     steps.extend(unresponsive_hosts::instance_steps(instance, world));
     steps.extend(balancing::instance_steps(instance, world));
     let mut part = build_part(display_name(instance), steps);
-    // Otherwise an idle backup would hide that this host cannot reach the primary.
+    // A backup that gets no traffic does not count as routed. Otherwise the service would look
+    // routed even if this host cannot reach its primary instance.
     part.routed &= !balancing::is_standby_backup(instance, world);
     part
 }
@@ -128,7 +129,7 @@ fn check_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
     steps
 }
 
-/// Reports the last result of the check and its effect.
+/// Reports the last result of the instance's health check, and its effect.
 fn last_result(instance: &Instance, check: &CheckStatus) -> Finding {
     let name = format!("{} {}", check.kind, check.args);
     let failed = |what: String| Problem::failed("check", format!("{} {what}", name.trim_end()));
@@ -169,7 +170,7 @@ fn in_a_row(times: u64) -> String {
     }
 }
 
-/// Reports the record that the instance's host announces.
+/// Reports the instance's catalog record, as its host announces it.
 fn record_step(instance: &Instance, world: &ExplainContext) -> Finding {
     let (id, hostname, status) = (&instance.id, &instance.hostname, instance.display_status());
     let updated = age(&instance.updated, &world.overview.now);
@@ -211,7 +212,7 @@ fn record_step(instance: &Instance, world: &ExplainContext) -> Finding {
     world.suggest_remote_explain(instance, record).into()
 }
 
-/// Adds the reason for a tombstone.
+/// Adds to the problem `record` the reason why the instance is a tombstone (marked as gone).
 fn add_tombstone_cause(instance: &Instance, record: Problem, world: &ExplainContext) -> Problem {
     let cause = match world.host(&instance.hostname).map(|host| &host.state) {
         Some(HostState::Alive) => {
@@ -244,8 +245,8 @@ fn host_step(instance: &Instance, world: &ExplainContext) -> Finding {
     };
     let Some(host) = world.host(name) else {
         let what = format!("{name} is not a member of the cluster");
-        // A static file may announce services at addresses without an agent, and an agent the pods
-        // of all nodes.
+        // An instance's host need not be a member: a static file may name hosts without an agent,
+        // and one agent may announce the pods of all Kubernetes nodes.
         return if world.is_own(instance) {
             Finding::ok("host", what + "; this host announces its services")
         } else if instance.is_pod() && !instance.is_gone() {
@@ -297,7 +298,8 @@ fn port_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
     let claims = instance.claims();
     steps.extend(claims.filter_map(|claim| loopback::tunnel_step([instance], claim.service_port)));
     steps.extend(project::ports(instance));
-    // Other hosts report the exclusion.
+    // Only for a local instance: on other hosts, the missing tunnel already shows up as a route
+    // exclusion.
     if world.is_own(instance) && instance.lacks_tunnel() {
         let local = Problem::warning("tunnel", "other hosts cannot reach it")
             .because("its port is not published, and without a gossip key there is no tunnel");
@@ -357,7 +359,8 @@ fn claim_step(claim: &Port) -> Finding {
     }
 }
 
-/// Reports the ports that would not route to the instance even once its other failures are fixed.
+/// Reports the service ports whose routes would exclude the instance even after its other failures
+/// are fixed.
 fn exclusions(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
     let excluded = world.routes.excluded.iter();
     let own =

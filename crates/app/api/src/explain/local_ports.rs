@@ -1,4 +1,4 @@
-//! Explanation steps for the local ports of a guest.
+//! Explanation steps for the localhost ports on which `sidecar connect` offers services.
 
 use problem::{Finding, Mark};
 

@@ -1,9 +1,13 @@
-//! Explains why a service is or is not routed on a host, in steps from the container to the client:
-//! source, check, record, host, ports, route, data plane. No I/O: the agent and `sidecar explain`
-//! pass the same [`ExplainContext`].
+//! Explains why a service is or is not routed on a host. No I/O: both the agent and
+//! `sidecar explain` first collect the data in an [`ExplainContext`].
 //!
-//! Records, routes and listeners decide whether a step has failed. The text of a failure comes from
-//! the agent's problem registry; if that has no entry, a generic cause is shown.
+//! An explanation is a list of steps that follow the path from the container to the client: the
+//! discovery source, the health check, the catalog record, the host, the ports, the route and the
+//! data plane.
+//!
+//! Whether a step has failed is derived from the catalog, the routes and the proxy's listeners. The
+//! text of a failure comes from the agent's list of current problems. If that list has no matching
+//! entry, a generic cause is shown.
 
 mod balancing;
 mod context;
@@ -33,7 +37,7 @@ use crate::schema::{Explanation, Part};
 
 /// Maximum number of instances to explain for one service; only the number of the others is shown.
 const INSTANCES_MAX: usize = 50;
-/// Maximum number of endpoints, claims or problems in one list.
+/// Maximum number of endpoints, port claims or problems in one list of an explanation.
 const LISTED_MAX: usize = 16;
 /// The command that diagnoses a host.
 const DOCTOR: &str = "sidecar doctor";
@@ -86,8 +90,8 @@ fn port_of(subject: &str) -> Option<u16> {
     subject.parse().ok().filter(|port| *port != 0)
 }
 
-/// Builds one part of an explanation, which counts as routed if none of its steps has failed. A
-/// problem that concerns several steps is shown once.
+/// Builds the explanation of one instance or port from its steps. It counts as routed if no step
+/// has failed. A problem that concerns several steps is shown once.
 fn build_part(title: String, mut steps: Vec<Finding>) -> Part {
     let routed = !has_failed(&steps);
     let mut seen = BTreeSet::new();

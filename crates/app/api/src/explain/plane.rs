@@ -18,8 +18,8 @@ pub(super) fn data_plane_steps(route: &Route, world: &ExplainContext) -> Vec<Fin
     }
     let ip = world.overview.proxy.bind_ip;
     let at = SocketAddr::new(ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), port);
-    // The built-in proxy serves UDP, private routes, and the ports that another data plane leaves
-    // to it.
+    // Even with another data plane (such as HAProxy or Envoy), the built-in proxy serves UDP
+    // routes, private routes, and any ports that the other data plane does not take.
     let other = external_plane_error(plane, world)
         .filter(|_| route.mode != Mode::Udp && !needs_builtin(route));
     let mut steps = match (listener(route, world), other) {
@@ -142,8 +142,8 @@ fn kernel_fault(world: &ExplainContext) -> Vec<Finding> {
     world.registered_or("kernel", "", plain.because(trouble).run(DOCTOR))
 }
 
-/// Reports the connections that the kernel routes to each endpoint, and a HAProxy that fails beside
-/// the built-in proxy, possibly because its template opens the same port.
+/// Reports how many connections the kernel data plane has routed to each endpoint. Also reports a
+/// failing HAProxy that runs beside the built-in proxy; its template may open the same port.
 pub(super) fn details(route: &Route, world: &ExplainContext) -> Vec<Finding> {
     let port = route.service_port;
     let mut steps = Vec::new();

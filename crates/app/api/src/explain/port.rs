@@ -1,4 +1,4 @@
-//! Explanation of a service port: its claims and its route.
+//! Explanation of a service port: the instances that claim it, and its route.
 
 use problem::{Finding, Mark, Problem, shell_quote};
 use sys::text::format_list;
@@ -141,7 +141,8 @@ fn endpoints(route: &Route, world: &ExplainContext) -> Vec<Finding> {
     steps
 }
 
-/// Reports an instance that listens on this port, in case the user mistook it for the service port.
+/// Reports an instance whose own listening port is `port`, in case the user mistook that for its
+/// service port.
 fn real_port(port: u16, world: &ExplainContext) -> Option<Finding> {
     let listens = |instance: &&Instance| instance.ports.iter().any(|real| real.port == port);
     let mut listening = world.instances.iter().filter(listens);

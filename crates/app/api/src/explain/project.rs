@@ -1,5 +1,6 @@
-//! Explanation steps for an instance of a Compose project: its named ports, and the route to it
-//! from this host's stand-in.
+//! Explanation steps for an instance of a Compose project. They cover its named ports (the ports at
+//! which the project's other services reach it by name), and the route from this host's stand-in
+//! (the container that forwards that name to other hosts).
 
 use problem::{Finding, Mark, Problem};
 use routes::{DATA_COMPONENT, REDEPLOY_REMEDY, restore_advice};
@@ -34,8 +35,8 @@ pub(super) fn ports(instance: &Instance) -> Vec<Finding> {
     vec![Finding::ok("ports", what)]
 }
 
-/// Reports a service's home, and data that is split across hosts. Split data is a failure if `host`
-/// runs a second copy, which gets no traffic.
+/// Reports a stateful service's home (the host that holds its data), and any further copies of the
+/// data on other hosts. A further copy is a failure if it is on `host`, because it gets no traffic.
 pub(super) fn home_steps(
     service: &str,
     host: Option<&str>,
@@ -54,7 +55,8 @@ pub(super) fn home_steps(
         let runs_there = instances.any(|instance| {
             instance.name == service && instance.hostname == home.host && !instance.is_gone()
         });
-        // Only a warning: a forced copy may serve, and the other steps tell whether one does.
+        // A problem with the data's home host is only a warning: a copy started with `--force` may
+        // still serve, and the other steps show whether one does.
         let fault = Problem::warning("home", &what);
         steps.push(match (home.is_member, runs_there) {
             (true, true) => Finding::ok("home", what),
@@ -85,7 +87,8 @@ pub(super) fn home_steps(
     steps
 }
 
-/// Whether a named port routes to an instance whose check does not pass.
+/// Whether one of the instance's Compose ports is routed to it although its health check does not
+/// pass.
 pub(super) fn serves_as_fallback(instance: &Instance, world: &ExplainContext) -> bool {
     let routes = world.routes.named_routes.iter();
     let mut endpoints = routes.flat_map(|route| route.endpoints.iter().chain(&route.reserve));
@@ -96,7 +99,8 @@ pub(super) fn serves_as_fallback(instance: &Instance, world: &ExplainContext) ->
         .any(|endpoint| endpoint.hostname == instance.hostname && endpoint.id == instance.id)
 }
 
-/// Reports whether this host routes the named ports to an instance.
+/// Reports whether this host routes to the instance's named ports (those that its Compose project
+/// reaches by service name).
 pub(super) fn routes(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
     let ports = instance.named_ports().take(LISTED_MAX);
     let mut steps = Vec::from_iter(ports.flat_map(|port| route(instance, port, world)));
@@ -176,7 +180,8 @@ fn route(instance: &Instance, port: &Port, world: &ExplainContext) -> Vec<Findin
     world.registered_or("route", &instance.id, unrouted.run(DOCTOR))
 }
 
-/// Warns if the clients of this host's stand-in do not seem to speak HTTP.
+/// Warns if a route is in mode http, but the clients that use it through this host's stand-in
+/// container do not seem to speak HTTP.
 fn wrong_mode_step(route: &Route, world: &ExplainContext) -> Option<Finding> {
     let mut ports = world.proxy.stand_ins.get(&route.service)?.iter();
     let port =

@@ -52,7 +52,7 @@ pub(super) fn wrong_mode_warning(route: &Route, port: &ProxyPort, fix: &str) -> 
     }
     let count = |status| port.own_answers.get(&status).copied().unwrap_or(0);
     let (malformed, connects) = (count(400), count(405));
-    // A request that cannot be parsed is not in the total.
+    // `requests_total` already omits the requests that could not be parsed (status 400).
     let served = port
         .requests_total
         .saturating_sub([405, 502, 503, 504].map(count).iter().sum());

@@ -1,5 +1,5 @@
-//! Explanation of a subject that matches nothing in the cluster: related containers and problems of
-//! this host, and similar names.
+//! Explanation for a name or ID that matches no instance in the cluster. It lists related
+//! containers and problems of this host, and similar names.
 
 use std::collections::BTreeSet;
 
@@ -20,8 +20,9 @@ pub(super) fn explain(subject: &str, world: &ExplainContext) -> Part {
     };
     let containers = world.containers.iter().filter(is_meant).take(LISTED_MAX);
     let mut steps = world.diagnostics(&[subject]);
-    // List the reasons for a missing container first. For a container that should be announced, the
-    // discovery diagnostics are more informative, so they precede it.
+    // Order the steps: first the containers with a reason for not being announced, then the
+    // discovery diagnostics, then the containers that should be announced (the diagnostics say more
+    // about those).
     let (absent, present): (Vec<_>, Vec<_>) = containers
         .map(|related| container(related, subject))
         .partition(|step| step.state == Mark::Failed);
@@ -86,7 +87,8 @@ pub(super) fn explain(subject: &str, world: &ExplainContext) -> Part {
             .run(format!("sidecar explain {}", shell_quote(similar[0]))),
     };
     steps.push(record.into());
-    // A home outlasts the records of its service.
+    // Also suggest services from the table of data homes (the hosts that hold a stateful service's
+    // data): an entry there remains after the service's instances are gone.
     let services = world.homes.homes.iter().map(|home| &*home.service);
     let is_short_name = |service: &&str| {
         service

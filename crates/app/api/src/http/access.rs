@@ -1,20 +1,25 @@
 //! Access control for the HTTP API. No I/O: takes a request's head and the two addresses of its
 //! connection, and decides whether to reject it.
 //!
-//! Requests that change state are accepted from clients on this host and from clients with a token.
-//! Read requests need a token if the operator requires one, or if the host is closed to public
-//! addresses and the client's address may be public. The web UI's static files need none, as the UI
-//! prompts for the token. A web page of another origin cannot change state. No web page can reach
-//! this host under its own domain (DNS rebinding): a browser that resolves `evil.example` to
-//! 127.0.0.1 sends that name in `Host`.
+//! The rules:
 //!
-//! A client is local if both ends of its connection are addresses of this host, unless it comes
-//! through a data plane: those connect to a [separate loopback address](net::api_alias). A token
-//! is accepted with any `Host`, as a foreign web page cannot have a token.
+//! - A request that changes state must come from a local client, or carry a token.
+//! - A read request needs a token if the operator requires one. It also needs one if the API is
+//!   closed to public addresses and the client's address may be public.
+//! - The web UI's static files need no token, because the UI itself prompts for it.
+//! - A web page of another origin cannot change state.
+//! - The `Host` header must name this host. This prevents DNS rebinding: a browser that resolves
+//!   `evil.example` to 127.0.0.1 sends that name in `Host`. The check is skipped for the read
+//!   endpoints inherited from Go Sidecar, and for a request with a valid token, which a foreign web
+//!   page cannot have.
+//!
+//! A client is local if both ends of its connection are addresses of this host. Connections through
+//! a data plane are never local; they are recognised because they arrive at a [separate loopback
+//! address](net::api_alias).
 //!
 //! The clients of a reverse proxy on this host count as local, since existing scripts may drain
-//! through one. If a header reveals such a proxy, they cannot change a home or take a lock without
-//! a token.
+//! through one. But if a header reveals such a proxy, they need a token to take a deploy lock or to
+//! change a home (the host that holds a stateful service's data).
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -37,7 +42,8 @@ use sys::log::log_limiter::LogLimiter;
 
 /// Interval between log lines about wrong tokens from one address.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
-/// How long the warning stays after a forwarded request was treated as local.
+/// How long the warning about a reverse proxy stays active after a request forwarded by one was
+/// treated as local.
 const FORWARDED_WARNING_TTL: Duration = Duration::from_secs(3600);
 /// Longest part of a foreign `Host` that an error message repeats.
 const HOST_CHARS_MAX: usize = 64;
@@ -67,9 +73,9 @@ pub(super) fn remote_client(head: &Parts) -> Option<IpAddr> {
     (!client.is_local()).then(|| client.peer.ip().to_canonical())
 }
 
-/// Returns `true` unless the client is known to be on this host or in a local network. A data plane
-/// hides the address of its client. Cluster members get no exemption, as agents do not use each
-/// other's API.
+/// Returns `true` unless the client is known to be on this host or in a local network. A client
+/// behind a data plane may be public, as its real address is hidden. Cluster members get no
+/// exemption, because agents do not call each other's API.
 fn may_be_public(client: Option<ClientAddresses>) -> bool {
     client.is_none_or(|client| {
         is_api_alias(client.local.ip()) || (is_public(client.peer.ip()) && !client.is_local())
@@ -134,7 +140,8 @@ pub(super) enum AccessError {
     PublicWithoutToken,
     /// The request has no token.
     NoToken,
-    /// A reverse proxy has forwarded a request for a home or lock, without a token.
+    /// A reverse proxy has forwarded a request without a token that would change a data home or
+    /// take a deploy lock.
     Forwarded,
     /// The token is invalid.
     WrongToken,
@@ -199,8 +206,9 @@ impl Access {
         })
     }
 
-    /// Raises a warning if a forwarded request counts as local. The warning expires without a
-    /// timer, because anyone who reads it makes a request and so runs this check.
+    /// Raises a warning if a request that a reverse proxy forwarded counts as local, and clears an
+    /// expired warning. No timer is needed: reading the warning takes a request, which runs this
+    /// check first.
     fn note_forwarding(&self, client: Option<ClientAddresses>, headers: &HeaderMap, now: Instant) {
         let mut forwarded = sys::lock(&self.forwarded);
         forwarded.take_if(|(last, _)| *last + FORWARDED_WARNING_TTL < now);
@@ -222,7 +230,8 @@ impl Access {
         if client.is_some_and(ClientAddresses::is_local) || self.accepts(token) {
             return Audience::Operator;
         }
-        // The response reveals whether a guessed token was right, so log wrong ones.
+        // An unredacted response tells the client that its token was right, so tokens could be
+        // guessed here. Log the wrong ones.
         if token.is_some() && self.tokens_rx.is_some() {
             self.log_wrong_token(client);
         }
@@ -385,7 +394,7 @@ fn is_forwarded(headers: &HeaderMap) -> bool {
     headers.contains_key(header::FORWARDED) || headers.contains_key("x-forwarded-for")
 }
 
-/// Returns `true` for the paths of homes, locks and holds.
+/// Returns `true` for the paths that change data homes, deploy locks or traffic holds.
 fn is_home_or_lock_path(path: &str) -> bool {
     path.starts_with("/api/v2/homes/")
         || path.starts_with("/api/v2/turns/")

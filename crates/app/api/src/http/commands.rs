@@ -1,11 +1,11 @@
 //! Commands to drain and undrain an instance of this host.
 //!
-//! The legacy paths respond as Go Sidecar does. The paths under `/api/v2` return more, and can wait
-//! until the cluster has applied the command.
+//! The legacy paths respond as Go Sidecar does. The paths under `/api/v2` return more details, and
+//! can wait until the cluster has applied the command.
 //!
-//! A one-off container of `docker compose run` is not an instance, but has the labels by which
-//! deploy scripts find the containers to drain. It gets no traffic, so a command for it simply
-//! succeeds.
+//! A command for a one-off container of `docker compose run` succeeds without doing anything. Such
+//! a container is not an instance and gets no traffic. But it has the same Compose labels as the
+//! service's instances, so deploy scripts that select containers by label will try to drain it.
 
 use std::{ops::RangeInclusive, time::Duration};
 
@@ -144,8 +144,8 @@ pub(super) async fn handle_drain(
     Ok(body(StatusCode::ACCEPTED, JSON, document))
 }
 
-/// Waits until an instance of this host has no connection. Returns the number of the remaining
-/// ones, if they are visible.
+/// Waits until an instance of this host has no open connections, for at most `within`. Returns the
+/// number of connections still open; `None` if the agent cannot see them.
 async fn await_idle(api: &Api, id: &str, within: Duration) -> Option<usize> {
     let view = api.views_rx.borrow().clone();
     let record = view.catalog.service(&view.catalog.hostname, id)?;
@@ -154,8 +154,8 @@ async fn await_idle(api: &Api, id: &str, within: Duration) -> Option<usize> {
     open.first()?.as_ref().map(|open| open.len())
 }
 
-/// Waits until this revision of the drains is on disk. Returns `false` if that fails or takes too
-/// long.
+/// Waits until this revision of the drain state is saved to disk. Returns `false` if saving fails
+/// or takes too long.
 pub(super) async fn await_saved(member: &MemberCommands, revision: u64) -> bool {
     let mut written_rx = member.drains_written_rx.clone();
     let written = written_rx.wait_for(|written| written.revision >= revision);

@@ -38,8 +38,9 @@ const HEADERS_MAX: usize = 64;
 /// Timeout for a client that does not read its response.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Serves the requests of one connection until either side closes it. `permit` is its connection
-/// permit. A streaming response releases it, as that response holds a watcher permit instead.
+/// Serves the requests of one connection until either side closes it. `permit` counts the
+/// connection towards the connection limit. A streaming response releases it, because streams count
+/// towards the separate limit on watchers.
 pub(super) async fn serve(
     stream: Box<dyn Stream>,
     client: Option<ClientAddresses>,
@@ -61,8 +62,8 @@ pub(super) async fn serve(
             let response = if announced > BODY_BYTES_MAX {
                 RequestHandler::too_large(announced, BODY_BYTES_MAX)
             } else {
-                // Boxed, because hyper keeps the memory for this future as long as the connection,
-                // and a stream lasts for days.
+                // Boxed to save memory: hyper reserves space for this future for the whole life of
+                // the connection, and a streaming connection may last for days.
                 Box::pin(handler.handle(&head)).await
             };
             if response.extensions().get::<StreamingResponse>().is_some() {

@@ -1,5 +1,5 @@
-//! Commands by which `sidecar deploy` takes and ends this host's turn to replace a service. See
-//! `cluster_state::locks`.
+//! Commands by which `sidecar deploy` acquires and releases a service's cluster-wide deploy lock
+//! for this host. See `cluster_state::locks`.
 
 use axum::http::request::Parts;
 use cluster_state::locks::{self, HolderRequest};

@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use crate::gzip;
 
-/// Smallest body that is compressed: below this size, the headers and a single packet are most of
-/// the cost.
+/// Smallest body that is compressed. A smaller one gains little, because the headers and the first
+/// packet make up most of its cost.
 pub(super) const GZIP_FROM_BYTES: usize = 4 * 1024;
 
 /// The plain and gzipped encodings of a response body, each created on first request.

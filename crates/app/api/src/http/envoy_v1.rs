@@ -17,7 +17,8 @@ pub struct EnvoyV1 {
     pub bind: IpAddr,
     /// Name instances by host name instead of IP address.
     pub use_hostnames: bool,
-    /// The address to use instead for instances that point at the agent's own API.
+    /// The replacement address for instances that point at the agent's own API, so that proxied
+    /// clients do not count as local.
     pub entrance: ApiAlias,
 }
 

@@ -1,5 +1,5 @@
-//! Request handlers: status, headers and body, as recorded from Go Sidecar where there is a
-//! recording.
+//! Request handlers. For the endpoints inherited from Go Sidecar, the status, headers and body
+//! match responses recorded from it.
 
 use std::time::SystemTime;
 

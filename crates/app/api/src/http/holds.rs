@@ -1,5 +1,5 @@
-//! Commands with which `sidecar deploy` holds traffic back from this host's new instances of a
-//! service.
+//! Commands for holds. With a hold, `sidecar deploy` keeps traffic away from this host's new
+//! instances of a service.
 
 use api_types::selection::{FULL_ID_CHARS, short_id};
 use axum::http::{StatusCode, request::Parts};
@@ -18,7 +18,8 @@ use super::{
 };
 use crate::schema::{Hold, encode};
 
-/// Takes or renews a hold. The size limit of the request head bounds the `except` list.
+/// Takes or renews a hold, which keeps traffic from a service's new instances. The `except` list
+/// needs no limit of its own, as the size of the request head is limited.
 pub(super) async fn take(member: &MemberCommands, service: String, head: &Parts) -> HandlerResult {
     let query = Query::parse(head, &["except"])?;
     let lists = query.all("except");

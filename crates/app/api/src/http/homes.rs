@@ -1,4 +1,5 @@
-//! Endpoints that list, set and forget the homes of stateful services.
+//! Endpoints that list, set and forget homes. A home is the host that holds a stateful service's
+//! data.
 
 use std::sync::Arc;
 
@@ -21,8 +22,8 @@ fn keeper(api: &Api) -> Option<&HomeManager> {
     api.commands().ok()?.homes.as_ref()
 }
 
-/// Returns the table of homes. Prefers the keeper's table, which, unlike a view, includes a
-/// decision as soon as its command returns.
+/// Returns the table of homes. Reads it from the `HomeManager` if there is one: that table shows a
+/// change as soon as its command returns, whereas the published view may lag behind.
 fn table(api: &Api) -> Arc<catalog::Homes> {
     keeper(api).map_or_else(
         || api.views_rx.borrow().host.homes.clone(),
@@ -118,15 +119,16 @@ pub(super) async fn set_home(
     let snapshot = api.views_rx.borrow().catalog.clone();
     let known = current_homes(api);
     let known = known.for_service(&service);
-    // `sidecar compose` knows the service from its file, also after the cluster has forgotten all
-    // instances.
+    // Reject an unknown service only for `sidecar home`. `sidecar compose` knows the service from
+    // its Compose file, even after the cluster has forgotten all its instances.
     let is_known = known.is_some() || stateful_instances(&snapshot, &service).next().is_some();
     if !is_known && reason == HomeReason::Command {
         let message = format!("{service:?} is not a stateful service; `sidecar home` lists them");
         return reject(StatusCode::NOT_FOUND, message);
     }
     let host = query.get("host").unwrap_or_default();
-    // A mistaken move can be undone even while the former home is not a member.
+    // Accept the previous home host even if it is not a member now, so that a mistaken move can be
+    // undone.
     let was_home = known.is_some_and(|home| {
         home.host == host || home.former_hosts.iter().any(|former| former == host)
     });

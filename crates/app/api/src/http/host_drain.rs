@@ -1,8 +1,8 @@
-//! Commands to drain and undrain the whole host, around a reboot or before its retirement.
+//! Commands to drain and undrain the whole host, for a reboot or before the host is retired.
 //!
-//! Both wait for the confirmations of all hosts. A drain then waits for the end of the open
-//! connections, and an undrain first waits for the checks. Instances without a ServicePort are
-//! drained, too, but nothing waits for them.
+//! A drain waits until all hosts have confirmed it, and then until the open connections have
+//! closed. An undrain waits until the health checks pass, and then until all hosts have confirmed
+//! it. Instances without a ServicePort are drained too, but neither command waits for them.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -31,7 +31,8 @@ use crate::schema::{Applied, HostCommanded, HostInstance, encode};
 
 /// Default of the `wait` parameter.
 const DEFAULT_WAIT: Duration = Duration::from_secs(30);
-/// Minimum time for the confirmations, even if an earlier step has used up the wait.
+/// Minimum time to wait for the other hosts' confirmations, even if an earlier step has used up the
+/// requested `wait`.
 const CONFIRMATION_TIME_MIN: Duration = Duration::from_secs(1);
 /// Maximum number of instances in one request for confirmations.
 const CONFIRMATION_BATCH_MAX: usize = 256;
@@ -52,7 +53,8 @@ pub(super) async fn drain(api: &Api, member: &MemberCommands, head: &Parts) -> H
     let kept = send_order(member, DrainOperation::Drain { timeout }).await?;
     let instances = own_instances(&current_view(api));
     let applied = confirm(api, &instances, false, until).await?;
-    // Check again: the substitute instances may be on a host that was drained at the same time.
+    // Check again after draining: the other instances of these services may be on a host that was
+    // drained at the same time.
     if let Err(refusal) = check_no_outage(&protected, &current_view(api)) {
         send_order(member, DrainOperation::Undrain).await?;
         return Err(refusal);
@@ -112,7 +114,8 @@ fn current_view(api: &Api) -> Arc<View> {
     api.views_rx.borrow().clone()
 }
 
-/// Waits for the first view that includes the instances of both this host and the others.
+/// Waits until the agent has started, which is when its catalog view includes both the local
+/// instances and those of other hosts.
 async fn await_start(api: &Api, until: Instant) -> HandlerResult<Arc<View>> {
     let mut views_rx = api.views_rx.clone();
     match timeout_at(until, views_rx.wait_for(|view| view.is_routing)).await {
@@ -140,8 +143,8 @@ fn are_checks_passed(view: &View) -> bool {
     instances.all(|record| matches!(record.status, Status::Alive | Status::Draining))
 }
 
-/// Returns the services of these instances with a ServicePort that no other host serves. A host to
-/// which this one cannot connect does not count.
+/// Returns the names of the services, among `instances`, that have a ServicePort which no other
+/// host serves. Hosts that this host cannot connect to do not count as serving it.
 fn services_without_substitute<'a>(
     instances: &'a [Arc<Service>],
     view: &'a View,
@@ -175,7 +178,8 @@ fn check_no_outage(instances: &[Arc<Service>], view: &View) -> HandlerResult<()>
     }
     let names = format_list_up_to(&services, SERVICES_NAMED_MAX);
     let host = &view.catalog.hostname;
-    // A second instance of a database would start without the data.
+    // Stateful services need other advice than starting a second instance, which would lack the
+    // data.
     let has_data = instances
         .iter()
         .any(|record| record.traits.has_data() && services.contains(record.name.as_str()));

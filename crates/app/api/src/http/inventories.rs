@@ -1,4 +1,5 @@
-//! Responses about the hosts' container engines. On a guest they are empty.
+//! Responses about the hosts' Docker daemons and their containers. They are empty in the API of
+//! `sidecar connect`.
 
 use cluster_state::inventories::InventoryReader;
 

@@ -1,6 +1,8 @@
-//! Commands that change the cluster's gossip keys, or the hosts that may have them. Neither
-//! requests nor responses contain a secret. A client must prove that it can write to the state
-//! directory, so that other processes on the host cannot issue these commands.
+//! Commands that change the cluster's gossip keys, or the set of hosts that may have them. Neither
+//! requests nor responses contain a secret.
+//!
+//! Each request needs a proof: a single-use file that the client writes to the agent's state
+//! directory. Processes that cannot write there cannot issue these commands.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -42,11 +44,12 @@ fn keys(member: &MemberCommands) -> HandlerResult<&Arc<KeyStore>> {
     Ok(keys)
 }
 
-/// Verifies and consumes the request's single-use proof, and returns the proof's content.
+/// Verifies and consumes the request's proof (a single-use file in the state directory), and
+/// returns the file's content.
 async fn authorise(member: &MemberCommands, query: &Query) -> HandlerResult<Zeroizing<Vec<u8>>> {
     let directory = member.state_directory.clone();
     let text = query.get("proof").unwrap_or_default().to_owned();
-    // The proof is a file in the state directory, so its check blocks.
+    // Checking the proof reads a file in the state directory, so run it on a blocking thread.
     let spending = blocking(move || command_proof::consume(directory.path()?, &text));
     let Some(content) = spending.await else {
         let message = "only `sidecar join`, `join-token`, `invite` and `expel` on this host may change the keys, as a user who can write to SIDECAR_STATE_DIR";
@@ -72,7 +75,7 @@ pub(super) async fn handle(
     })))
 }
 
-/// Authorises a request and parses the command from the content of its proof.
+/// Authorises a request by its proof file, and parses the command from that file's content.
 async fn authorised_order<T: DeserializeOwned>(
     member: &MemberCommands,
     query: &Query,
@@ -85,7 +88,7 @@ async fn authorised_order<T: DeserializeOwned>(
     Ok(order)
 }
 
-/// Passes the join line in the proof to the agent.
+/// Asks the agent to join a cluster, with the join line from the request's proof file.
 pub(super) async fn join(member: &MemberCommands, head: &Parts) -> HandlerResult {
     let query = Query::parse(head, &["proof"])?;
     if member.state_directory.path().is_none() {
@@ -106,7 +109,7 @@ pub(super) async fn join(member: &MemberCommands, head: &Parts) -> HandlerResult
     }
 }
 
-/// Adds the invitation that the content of the proof describes.
+/// Adds the host invitation that the request's proof file describes.
 pub(super) async fn invite(member: &MemberCommands, head: &Parts) -> HandlerResult {
     let query = Query::parse(head, &["proof"])?;
     let keys = keys(member)?;
@@ -116,7 +119,7 @@ pub(super) async fn invite(member: &MemberCommands, head: &Parts) -> HandlerResu
     Ok(json(encode(&v2::admissions::invitation(&invitation))))
 }
 
-/// Adds the guest invitation that the content of the proof describes.
+/// Adds the guest invitation that the request's proof file describes.
 pub(super) async fn invite_guest(member: &MemberCommands, head: &Parts) -> HandlerResult {
     let query = Query::parse(head, &["proof"])?;
     let keys = keys(member)?;
@@ -183,7 +186,8 @@ fn host_problems(problems: &KeyProblems) -> Vec<HostProblem> {
     hosts.collect()
 }
 
-/// Returns the names in the parameter `without`, which may be repeated and may have commas.
+/// Returns the host names in the query parameter `without`. It may be repeated, and each value may
+/// be a comma-separated list.
 fn hosts_that_may_lose_contact(query: &Query) -> BTreeSet<String> {
     let list = query.all("without").join(",");
     let names = list.split(',').filter(|name| !name.is_empty());

@@ -3,9 +3,9 @@
 
 use sys::process::descriptors;
 
-/// Maximum number of connections without a watcher; further ones wait in the listener's backlog.
+/// Maximum number of non-streaming connections; further ones wait in the listener's backlog.
 const CONNECTIONS_MAX: usize = 1024;
-/// Maximum number of watchers; further ones are rejected.
+/// Maximum number of watchers (clients of a streaming response); further ones are rejected.
 const WATCHERS_MAX: usize = 16_384;
 
 /// Connection limits of one process.

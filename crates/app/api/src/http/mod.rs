@@ -1,26 +1,30 @@
 //! The agent's HTTP API: read endpoints and commands.
 //!
-//! Every response is built from the newest immutable snapshot and written without any lock, so that
-//! a slow client delays no other. This module makes no decisions: routes come from `routes`,
-//! records from the catalog, and commands are forwarded to the agent. Paths, bodies and headers
-//! follow the recorded responses of Go Sidecar, so its clients work unchanged. `/metrics`,
+//! Every response is built from the newest immutable snapshot and written without any lock, so a
+//! slow client delays no other. This module makes no decisions: routes come from the `routes`
+//! crate, instances from the catalog, and commands are forwarded to the agent. Paths, bodies and
+//! headers match responses recorded from Go Sidecar, so its clients work unchanged. `/metrics`,
 //! `/health`, `/ready` and `/api/v2/` are additions.
+//!
+//! The main submodules:
 //!
 //! - `router`: maps a method and path to an endpoint
 //! - `request_handler`: state that all requests share
-//! - `handlers`: request handlers; `query`: their parameters; `response`: response helpers
+//! - `handlers`: request handlers
+//! - `query`, `response`: query parameters, and helpers to build responses
 //! - `v2`: the responses and events of `/api/v2`
-//! - `response_cache`: cache of the large response bodies, encoded once per snapshot;
-//!   `service_responses`: those of `/api/v2`
-//! - `traffic_cache`: cache of the traffic summaries; `encoded`: the plain and gzipped bodies in
-//!   both caches
-//! - `watch`: Go Sidecar's streaming endpoint; `streaming`: streaming bodies
-//! - `limits`: connection limits
+//! - `service_responses`: the bodies of `/api/v2` for services and instances
+//! - `response_cache`: cache of the large response bodies, encoded once per snapshot
+//! - `traffic_cache`: cache of the traffic summaries
+//! - `encoded`: the plain and gzipped bodies that both caches store
+//! - `watch`: Go Sidecar's streaming endpoint
+//! - `streaming`: streaming response bodies
+//! - `limits`: limits on the number of connections
 //! - `connection`: limits and timeouts of one connection
-//! - `access`: access control; `tls`: encryption of connections
+//! - `access`, `tls`: access control, and encryption of connections
 //! - `key_commands`: changes of the gossip keys
-//! - `commands`, `host_drain`: drain and undrain of an instance, and of the host; `profile`: CPU
-//!   profiles
+//! - `commands`, `host_drain`: drain and undrain of an instance, and of the whole host
+//! - `profile`: CPU profiles
 
 mod access;
 mod commands;
@@ -120,7 +124,7 @@ pub struct Api {
     pub local: LocalStatus,
     /// Settings of Envoy's v1 API.
     pub envoy_v1: EnvoyV1,
-    /// Destination of requests to ask all agents whether they route to instances.
+    /// Channel for requests that ask all agents whether they route to certain instances.
     pub routing_tx: mpsc::Sender<cluster_state::writer::RoutingRequest>,
     /// History of all agents.
     pub history: history::collect::ClusterHistory,
@@ -140,17 +144,17 @@ pub struct Api {
     pub hosts: Arc<HostListCache>,
     /// The data plane.
     pub proxy: Plane,
-    /// The container engine, if it is a source of services.
+    /// Settings of the Docker daemon, if Docker is a discovery source.
     pub engine: Option<Engine>,
-    /// The web page.
+    /// The web UI's files.
     pub page: Arc<WebUi>,
-    /// Permit to record a profile; `None` if the profiler is off.
+    /// Lock that allows one CPU profile at a time; `None` if the profiler is off.
     pub profiler: Option<Profiler>,
     /// The response body of `/api/v2/settings`.
     pub settings: Arc<str>,
     /// Returns `true` if gossip is encrypted; must not block.
     pub encrypted: Arc<dyn Fn() -> bool + Send + Sync>,
-    /// Whether this process is a member or a guest.
+    /// Whether this process is an agent in the cluster, or a guest (`sidecar connect`).
     pub role: Role,
 }
 
@@ -176,24 +180,27 @@ pub struct MemberCommands {
     pub locks_tx: mpsc::Sender<cluster_state::locks::HolderRequest>,
     /// Destination of commands to forget a dead host; `None` without gossip.
     pub departures: Option<cluster_state::departures::Departures>,
-    /// Destination of commands that name the home of a service; `None` without gossip.
+    /// Destination of commands that set a service's home (the host with its data); `None` without
+    /// gossip.
     pub homes: Option<cluster_state::data_homes::HomeManager>,
     /// Reads the container inventories of all hosts; `None` without gossip.
     pub inventories: Option<cluster_state::inventories::InventoryReader>,
-    /// The problems and releases of all hosts; `None` without gossip.
+    /// Collects the problems and the deployed versions of all hosts; `None` without gossip.
     pub problems: Option<Arc<crate::cluster_problems::ProblemReader>>,
     /// Version of the drain state last written to disk.
     pub drains_written_rx: channel::Receiver<cluster_state::drains::drains_file::WriteStatus>,
     /// Gossip keys, if the agents of this cluster change them themselves.
     pub keys: Option<Arc<keys::store::KeyStore>>,
-    /// The directory in which clients put the proofs that authorise key commands.
+    /// The agent's state directory. Clients authorise key commands by writing single-use proof
+    /// files there.
     pub state_directory: StateDirectory,
     /// Destination of requests to join a cluster.
     pub join_tx: mpsc::Sender<JoinRequest>,
 }
 
 impl Api {
-    /// Returns the parts that carry out commands, or the reason why there are none.
+    /// Returns the agent's command channels, or an error message if this process accepts no
+    /// commands.
     fn commands(&self) -> Result<&MemberCommands, &'static str> {
         match &self.role {
             Role::Member(commands) => Ok(commands),
@@ -203,8 +210,8 @@ impl Api {
         }
     }
 
-    /// Returns why the health checks of the first unhealthy instances failed, for those whose hosts
-    /// respond.
+    /// Asks the hosts of the first few unhealthy instances why their health checks failed. Hosts
+    /// that do not respond are left out.
     async fn failures(
         &self,
         snapshot: &Snapshot,
@@ -234,8 +241,8 @@ impl Api {
                 .last_failure(checks_rx, snapshot, service)
                 .await;
         }
-        // Other hosts describe a failure in a single string, no part of which is known to be free
-        // of secrets.
+        // Another host sends its check failure as one string, any part of which may hold a secret.
+        // So it cannot be partly redacted like a local one.
         let is_own = *service.hostname == *snapshot.hostname;
         let check = self.local.check(&service.id, audience).filter(|_| is_own);
         let last = check
@@ -244,7 +251,7 @@ impl Api {
         Some(last.map_or_else(|| REDACTED.to_owned(), |last| last.summary))
     }
 
-    /// Returns the error that keeps the data plane with the oldest routes from applying new ones.
+    /// Returns why new routes are not being applied, from the data plane that lags furthest behind.
     fn data_plane_error(&self) -> Option<String> {
         let reports = self.local.planes.all().into_values();
         let problems =

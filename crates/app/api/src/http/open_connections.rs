@@ -28,8 +28,8 @@ pub(super) async fn await_connections(
         owners.resize(ports.len(), index);
     }
     let observer = Arc::new(blocking(move || ConnectionObserver::new(&ports)).await);
-    // Once an instance has been idle, later connections come from health checks, or from clients
-    // that bypass the routes.
+    // An instance counts as idle from the first time it has no connections. Later connections come
+    // from health checks, or from clients that bypass the routes.
     let mut was_idle = vec![false; instances.len()];
     loop {
         let counting = observer.clone();

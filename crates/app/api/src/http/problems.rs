@@ -19,11 +19,12 @@ use crate::{
 
 /// Maximum length of a project's name, and of a commit.
 const IDENTIFIER_BYTES_MAX: usize = 255;
-/// The time over which the calls of new containers are counted.
+/// Time window, in seconds, over which requests to newly deployed containers are counted.
 const CALLS_WINDOW_SECONDS: u64 = 60;
 const NO_LISTING: &str = "Docker did not list the project's containers";
 
-/// Returns the problem reader. A guest has none, so its responses are empty.
+/// Returns the reader of cluster-wide problems; `None` in `sidecar connect`, whose responses are
+/// then empty.
 fn reader(api: &Api) -> Option<&ProblemReader> {
     api.commands().ok()?.problems.as_deref()
 }

@@ -16,8 +16,8 @@ use super::{
     traffic_cache::SummaryCache,
 };
 
-/// Maximum number of concurrent explanations: each copies the catalog, and may ask the engine and
-/// other hosts.
+/// Maximum number of concurrent `/api/v2/explain` requests. Each copies the catalog, and may query
+/// the Docker daemon and other hosts.
 const EXPLANATIONS_MAX: usize = 2;
 
 /// Handles API requests. Shared by all connections.

@@ -13,7 +13,8 @@ use super::encoded::EncodedBody;
 pub(super) const JSON: &str = "application/json";
 pub(super) const PLAIN: &str = "text/plain; charset=utf-8";
 
-/// Marks a streaming response: its connection counts as a watcher from now on.
+/// Marks a streaming response. From then on, its connection counts towards the limit on watchers
+/// (streaming clients).
 #[derive(Debug, Clone, Copy)]
 pub(super) struct StreamingResponse;
 

@@ -1,10 +1,9 @@
-//! Cache of the large response bodies. Each is encoded at most once per snapshot and shared by all
-//! clients.
+//! Cache of the large response bodies. Each is encoded at most once per catalog snapshot and shared
+//! by all clients.
 //!
-//! Only one body of each kind is encoded at a time, outside the tasks that serve requests.
-//! Concurrent requests wait for it and receive the body of a snapshot no older than the request.
-//! During a burst of changes this limits the work to one CPU per kind, and no client reads state
-//! older than its request.
+//! Only one body of each kind is encoded at a time, outside the tasks that serve requests. So a
+//! burst of changes keeps at most one CPU per kind busy. Concurrent requests wait for the encoding.
+//! No client receives a snapshot that is older than its request.
 
 use std::{
     collections::HashMap,
@@ -90,9 +89,9 @@ impl CachedBodies {
         }
     }
 
-    /// Returns a version that increases with each view that changes a response body. It includes
-    /// the route number, because routes can change without the catalog, as when a service gets a
-    /// new home.
+    /// Returns a version that increases whenever a response body may have changed. It includes the
+    /// version of the routes, because they can change while the catalog does not, for example when
+    /// a stateful service's data moves to another host.
     pub(super) fn version(&self) -> (u64, u64) {
         (self.snapshot.version, self.routes.number)
     }
@@ -199,8 +198,8 @@ impl ResponseCache {
             return ready;
         }
         let _lock = self.encode_locks[kind as usize].lock().await;
-        // Read the newest snapshot again: its document serves all requests that arrived while the
-        // previous one was encoded.
+        // After waiting for the lock, take the newest snapshot again. Its body can then serve all
+        // requests that arrived during the previous encoding.
         let documents = self.latest();
         match ready(documents.clone()) {
             Some(ready) => ready,

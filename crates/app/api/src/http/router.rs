@@ -31,7 +31,7 @@ pub(super) enum ApiEndpoint {
     State,
     /// A streaming response: the catalog now, and again after each change.
     Watch,
-    /// A command; only cluster members accept these, not guests.
+    /// A request that changes state. Only agents accept these; `sidecar connect` does not.
     Command(Command),
     /// A CORS preflight request.
     Preflight,
@@ -65,15 +65,16 @@ pub(super) enum Command {
     Drain(DrainCommand),
     /// Forgets a dead host, by name.
     ForgetHost(String),
-    /// Sets the home of a service.
+    /// Sets a stateful service's home (the host with its data).
     SetHome(String),
-    /// Forgets the home of a service.
+    /// Forgets a stateful service's home (the host with its data).
     ForgetHome(String),
     /// Acquires or renews this host's deploy lock for a service.
     AcquireDeployLock(String),
     /// Releases this host's deploy lock for a service.
     ReleaseDeployLock(String),
-    /// Takes or renews a hold, which keeps traffic from this host's new instances of a service.
+    /// Takes or renews a hold, which keeps traffic away from this host's new instances of a
+    /// service.
     TakeHold(String),
     /// Releases the hold on a service's new instances.
     EndHold(String),
@@ -91,7 +92,7 @@ pub(super) enum Command {
     Join,
     /// Adds an invitation.
     Invite,
-    /// Adds a guest.
+    /// Adds an invitation for a guest (a `sidecar connect` client).
     InviteGuest,
     /// Expels a host or guest, by name or fingerprint.
     Expel(String),

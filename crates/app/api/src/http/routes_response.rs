@@ -1,6 +1,6 @@
-//! `/api/v2/routes`: the routes with an endpoint, and the instances that are excluded, with the
-//! reason. Every data plane of this host serves exactly these routes. Routes without an endpoint
-//! are not listed.
+//! `/api/v2/routes`: the routes that have at least one endpoint, and the instances that are
+//! excluded from routes, each with the reason. Every data plane of this host serves exactly these
+//! routes.
 
 use catalog::{Protocol, ProxyMode};
 use routes::{Destination, Endpoint, Exclusion, ExclusionReason, Route, Routes};
@@ -77,7 +77,7 @@ fn exclusion(exclusion: &Exclusion) -> schema::Exclusion {
     }
 }
 
-/// Returns the stable identifier of a reason.
+/// Converts the reason for a route exclusion to its stable API identifier.
 pub(super) fn reason(reason: &ExclusionReason) -> RouteObstacle {
     match reason {
         ExclusionReason::PortOwnedBy(_) | ExclusionReason::PortReserved => RouteObstacle::PortOwned,

@@ -1,5 +1,7 @@
-//! `/servers`: Go Sidecar's text page, for people and for scripts that split it into columns. Pure.
-//! Values are escaped, which Go Sidecar forgot; otherwise the page is byte for byte the same.
+//! `/servers`: Go Sidecar's text page, for people and for scripts that split it into columns. No
+//! I/O.
+//!
+//! The page is byte for byte the same as Go Sidecar's, except that values are HTML-escaped here.
 
 use catalog::{Service, Snapshot, Timestamp};
 

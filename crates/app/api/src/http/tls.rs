@@ -1,8 +1,9 @@
-//! TLS for the API, with a certificate and key from files, which are read again when they change.
+//! TLS for the API. The certificate and key come from files, which are reloaded when they change.
 //!
-//! An invalid pair changes nothing: the two files are often renewed one after the other, and the
-//! next check finds both. Before the first valid pair all connections are refused; plain text would
-//! be worse.
+//! If the new certificate and key are invalid or do not match, the previous pair stays in use. The
+//! two files are often renewed one after the other, and the next check then finds a matching pair.
+//! Until a valid pair has been loaded, all connections are refused rather than served in plain
+//! text.
 
 use std::{
     path::{Path, PathBuf},

@@ -1,9 +1,9 @@
 //! Cache of the traffic summaries. All clients share one summary per time window until it expires,
-//! so many open web UIs cost the cluster as much as one.
+//! so many open web UIs cost the cluster no more than one.
 //!
-//! Only [`CachedEncodings`] is shared with the cache in `response_cache`, whose entries last as
-//! long as their snapshot and are never older than the request. A summary requires a query to all
-//! hosts and changes without a new snapshot, so it expires by time.
+//! This cache is separate from `response_cache`, whose entries are valid as long as their catalog
+//! snapshot. Traffic changes without a new snapshot, and each summary takes a query to all hosts,
+//! so summaries expire by time instead. The two caches share only the [`CachedEncodings`] type.
 
 use std::sync::Arc;
 

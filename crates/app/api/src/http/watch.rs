@@ -1,9 +1,9 @@
-//! Go Sidecar's watch endpoint: streams one JSON document at once and another after each change,
-//! concatenated.
+//! Go Sidecar's watch endpoint: streams one JSON document immediately and another after each
+//! change, with no separator between them.
 //!
-//! Level-triggered: the next document is built from the newest snapshot after the client has read
-//! the previous one. A slow client skips intermediate documents, always gets the latest one, and
-//! delays no other client.
+//! The stream is level-triggered: the next document is built from the newest snapshot after the
+//! client has read the previous one. A slow client skips intermediate documents, always gets the
+//! latest one, and delays no other client.
 
 use std::sync::Arc;
 

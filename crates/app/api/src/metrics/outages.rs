@@ -8,7 +8,7 @@ use routes::View;
 use super::{MetricsText, escape_label};
 use crate::schema::{Condition, ConditionContext, Counts, ServiceState, ServiceSummary, by_name};
 
-/// Maximum number of services with series of their own.
+/// Maximum number of services that get their own time series.
 const SERVICES_MAX: usize = 2000;
 
 type ByName<'a> = BTreeMap<&'a str, Vec<&'a Arc<Service>>>;

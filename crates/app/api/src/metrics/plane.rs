@@ -6,7 +6,7 @@ use proxy::builtin::{
     TunnelStatus,
 };
 
-/// Maximum endpoints with series of their own. Each takes up to 30 lines, or 4 KiB.
+/// Maximum number of endpoints that get their own time series. Each takes up to 30 lines, or 4 KiB.
 const ENDPOINTS_MAX: usize = 10_000;
 
 /// Writes all metrics of the data plane.

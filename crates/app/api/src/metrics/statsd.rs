@@ -91,7 +91,8 @@ impl Sender {
             }
             Err(error) => {
                 self.consecutive_successes = 0;
-                // A refusal comes from an existing host, so the resolved address is still valid.
+                // "Connection refused" means that the host exists, so there is no need to resolve
+                // its name again.
                 if error.kind() != io::ErrorKind::ConnectionRefused {
                     self.open = None;
                 }

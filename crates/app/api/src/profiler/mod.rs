@@ -1,12 +1,15 @@
-//! CPU profiler for this process and the proxy's. The profiles can be read with `go tool pprof` and
-//! similar tools.
+//! CPU profiler for this process and the proxy process. The profiles can be read with
+//! `go tool pprof` and similar tools.
 //!
 //! The kernel takes the samples (`perf_event_open`). No thread is interrupted by a signal, no code
-//! runs in the profiled threads, and static executables work like any other. The kernel follows
-//! frame pointers, with which this binary is built.
+//! runs in the profiled threads, and static executables work like any other. The kernel unwinds
+//! stacks by their frame pointers, so this binary is built with them.
 //!
-//! - `samples`: stacks as addresses; `image`: the executable and its function names;
-//! - `profile`: encodes the file, without I/O.
+//! Submodules:
+//!
+//! - `samples`: collects call stacks as lists of addresses
+//! - `image`: the executable and its function names
+//! - `profile`: encodes the profile file, without I/O
 
 mod image;
 mod profile;
@@ -16,8 +19,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use self::{profile::Profile, samples::Sampler};
 
-/// Samples per thread and second of processor time. Not 100: an event that occurs ten times a
-/// second would be sampled always or never.
+/// Samples per thread and second of CPU time. It is 99 and not 100, so that sampling does not run
+/// in lockstep with periodic work, which would then be sampled always or never.
 const FREQUENCY_HZ: u64 = 99;
 /// Interval at which samples are fetched and new threads are found. The kernel's buffer holds some
 /// 60 samples per thread.

@@ -10,8 +10,8 @@ use prost::Message;
 
 use super::{image::ExecutableImage, samples::Stack};
 
-/// Strings are referenced by their index in `texts`, of which the first is empty; all other IDs
-/// begin with 1.
+/// The top-level message of `profile.proto`. Strings are referenced by their index in `texts`,
+/// whose first entry is empty. All other IDs begin at 1.
 #[derive(Clone, PartialEq, Message)]
 struct File {
     #[prost(message, repeated, tag = "1")]
@@ -141,7 +141,8 @@ impl Profile {
         let mut ids = HashMap::new();
         for (stack, count) in stacks {
             let addresses = stack.iter().enumerate().map(|(depth, address)| {
-                // Callers are return addresses: the call is the instruction before.
+                // The outer frames hold return addresses. Subtract 1 to get an address inside the
+                // call instruction.
                 address.saturating_sub(u64::from(depth > 0))
             });
             let locations = addresses.map(|address| {

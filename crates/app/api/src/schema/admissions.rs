@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{GuestState, HostProblem, InvitationState};
 
-/// The invitations and guests of the last days and all expulsions, oldest first. Empty for an agent without a join line.
+/// The recent invitations and guests, and all expulsions, oldest first. Empty for an agent without
+/// a join line.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Admissions {
@@ -17,21 +18,22 @@ pub struct Admissions {
     pub exclusion: Option<String>,
 }
 
-/// Permission for hosts to join.
+/// An invitation, which allows hosts to join the cluster.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Invitation {
-    /// The host that has made it, and that admits the others.
+    /// The host that created the invitation, and that admits the invited hosts.
     pub by: String,
-    /// Fingerprint of that host.
+    /// Key fingerprint of the host that created the invitation.
     pub by_fingerprint: String,
     pub at: Timestamp,
     pub until: Timestamp,
-    /// `cancelled`: a host was expelled while it was open.
+    /// State of the invitation. It is `cancelled` if a host was expelled while the invitation was
+    /// open.
     #[schemars(extend("enum" = InvitationState::WORDS))]
     pub state: InvitationState,
-    /// Number of hosts that it may admit.
+    /// Maximum number of hosts that can join with the invitation.
     pub uses: u32,
-    /// The hosts that it has admitted.
+    /// The hosts that have joined with the invitation.
     pub admitted: Vec<AdmittedHost>,
 }
 
@@ -48,41 +50,44 @@ pub struct AdmittedHost {
 pub struct Guest {
     pub name: String,
     pub fingerprint: String,
-    /// The host that has invited it.
+    /// The host that invited the guest.
     pub by: String,
     pub at: Timestamp,
     pub until: Timestamp,
-    /// Its services and projects; empty for all.
+    /// The services and projects that the guest may use; empty means all.
     pub only: Vec<String>,
-    /// `expelled`: by itself, or with the host that has invited it.
+    /// State of the guest. It is `expelled` if the guest itself, or the host that invited it, was
+    /// expelled.
     #[schemars(extend("enum" = GuestState::WORDS))]
     pub state: GuestState,
-    /// The host on which that command ran; otherwise null.
+    /// The host on which the expel command ran; null if the guest was not expelled.
     pub expelled_by: Option<String>,
-    /// The time of that command; otherwise null.
+    /// When the guest was expelled; null if it was not.
     pub expelled_at: Option<Timestamp>,
 }
 
-/// The removal of a host.
+/// The permanent removal of a host from the cluster.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Expulsion {
     /// The expelled host.
     pub name: String,
-    /// Its keys, one for each installation.
+    /// Fingerprints of the expelled host's keys, one for each installation.
     pub fingerprints: Vec<String>,
-    /// The host on which the command ran.
+    /// The host on which the expel command ran.
     pub by: String,
     pub at: Timestamp,
 }
 
-/// Outcome of the command to take a join line.
+/// Result of a request to join a cluster with a join line.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Joined {
-    /// Whether the agent has stored the line, and starts anew with it. False if it was a member already.
+    /// Whether the agent has stored the join line and restarts with it. False if it was already a
+    /// member.
     pub restarts: bool,
-    /// Whether other hosts are to be its members then. False for the first host of a cluster.
+    /// Whether the agent expects other members after the restart. False for the first host of a
+    /// cluster.
     pub has_peers: bool,
-    /// Error of a member that has tried to connect to this host; otherwise null.
+    /// The error that a member got when it tried to connect to this host; null if there was none.
     pub cannot_connect: Option<String>,
 }
 
@@ -93,18 +98,18 @@ pub struct Expelled {
     pub fingerprints: Vec<String>,
     /// Whether the gossip key has changed.
     pub done: bool,
-    /// Hosts that refuse it, and have stored the new key.
+    /// Hosts that now reject the expelled host, and have stored the new gossip key.
     pub confirmed: Vec<String>,
-    /// Hosts that are no members now. They learn it when they return.
+    /// Hosts that are currently not members. They learn of the expulsion when they return.
     pub away: Vec<String>,
-    /// All other hosts.
+    /// The remaining hosts, which have not confirmed the expulsion.
     pub unconfirmed: Vec<HostProblem>,
     /// Number of open invitations that were cancelled.
     pub cancelled_invitations: usize,
-    /// Whether it was a guest. Then no key has to change.
+    /// Whether a guest was expelled rather than a host. The gossip key does not change for a guest.
     #[serde(default)]
     pub guest: bool,
-    /// The guests that the host had invited.
+    /// Guests that lost their access because the expelled host had invited them.
     #[serde(default)]
     pub ended_guests: Vec<String>,
 }

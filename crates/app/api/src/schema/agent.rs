@@ -27,7 +27,7 @@ pub struct Overview {
     /// The agent's clock.
     #[schemars(with = "Timestamp")]
     pub now: String,
-    /// Number of changes that this agent has seen.
+    /// Number of catalog changes that this agent has seen.
     pub version: u64,
     #[serde(flatten)]
     pub status: AgentStatus,
@@ -36,10 +36,11 @@ pub struct Overview {
     pub instances: Counts,
     /// Services with at least one instance that is not removed.
     pub services: usize,
-    /// Whether clients with public addresses need a token to read; missing if not, and for older agents.
+    /// Whether clients with public addresses need a token to read. Missing if false, and for older
+    /// agents.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub closed_to_public: bool,
-    /// Only in the API of `sidecar connect`.
+    /// Status of the guest. Present only in the API of `sidecar connect`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub guest: Option<GuestStatus>,
 }
@@ -59,7 +60,8 @@ pub struct Plane {
     pub plane: PlaneKind,
     /// Address of the services on this host; null without a data plane.
     pub bind_ip: Option<IpAddr>,
-    /// Missing for an agent without a state directory.
+    /// The directory through which stand-ins (containers that forward to a service on other hosts)
+    /// reach the proxy. Missing for an agent without a state directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stand_ins: Option<StandInDirectory>,
 }
@@ -68,8 +70,9 @@ pub struct Plane {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Local {
-    /// Whether the arguments, notices and output of checks, the details of their problems, and all remarks are left out,
-    /// because the client is remote and has no token; missing if not.
+    /// Whether the response is redacted, because the client is remote and has no token. It then
+    /// omits all `remarks`, and the arguments, notices, output and problem details of health
+    /// checks. Missing if false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub concealed: bool,
     /// Current problems, failures first.
@@ -82,16 +85,16 @@ pub struct Local {
     pub listeners: BTreeMap<String, ListenerStatus>,
     /// Membership of this host in its cluster. Older agents do not report it.
     pub cluster: Option<ClusterStatus>,
-    /// Present while the agent serves xDS.
+    /// Status of the Envoy xDS server; present only while it runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub envoy: Option<EnvoyStatus>,
-    /// Present while the agent controls a HAProxy.
+    /// Status of HAProxy; present only while the agent controls one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub haproxy: Option<HaproxyStatus>,
-    /// Present while the kernel data plane is in use.
+    /// Status of the kernel data plane; present only while it is in use.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kernel: Option<KernelStatus>,
-    /// Present while the DNS server runs.
+    /// Status of the DNS server; present only while it runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dns: Option<dns::DnsStatus>,
 }
@@ -106,7 +109,8 @@ pub struct Settings {
     pub directory: Option<String>,
     /// Network namespace, on Linux.
     pub network: Option<String>,
-    /// Whether a variable with an unknown name seems to hold a join line or a key; missing if not.
+    /// Whether an environment variable with an unknown (perhaps misspelt) name seems to hold a join
+    /// line or a key. Missing if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub misnamed_key: bool,
 }
@@ -122,7 +126,7 @@ pub struct Setting {
     pub source: String,
 }
 
-/// Permissions of the client that asks.
+/// Permissions of the client that made the request.
 #[derive(Debug, Clone, Serialize, JsonSchema)]
 pub struct Permissions {
     pub commands: CommandAccess,

@@ -9,7 +9,7 @@ use super::{Cause, CauseCode, ServiceSummary};
 const HOSTS_MAX: usize = 3;
 
 impl Cause {
-    /// The cause shown for a service that is down and has no instance.
+    /// The cause shown for a service that is down because it has callers but no instance left.
     pub const STOPPED: &str = "it was stopped or removed, and still has callers";
     /// The cause shown for a service that is known only from its traffic. It may never have run.
     pub const UNLISTED: &str = "it has callers, but no instance";

@@ -1,8 +1,10 @@
 //! The rule by which the CLI and the web UI show a service as down. No I/O.
 //!
-//! It differs from the older `state` field and the metrics in two ways. It ignores instances that
-//! no client can reach: containers without labels, and copies of a stateful service away from its
-//! home. And it includes a stopped service that still has callers.
+//! The rule differs in two ways from the one behind the older `state` field and the metrics:
+//!
+//! - It ignores instances that no client can reach. These are containers without labels, and copies
+//!   of a stateful service that are not on its home (the host that holds its data).
+//! - It counts a stopped service as down if the service still has callers.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -15,9 +17,9 @@ use super::{Condition, Counts, ServiceState, ServiceSummary};
 pub(crate) struct ConditionContext<'a> {
     pub(super) snapshot: &'a Snapshot,
     pub(super) homes: &'a Homes,
-    /// The (project, service) pairs that a running container of the same project may call. No proxy
-    /// counts the clients that wait at a stand-in, so only the Compose file shows that there are
-    /// callers.
+    /// The (project, service) pairs that a running container of the same project may call. These
+    /// callers are known only from the Compose file: while a service is down, its clients wait at
+    /// its stand-in container, where no proxy counts them.
     called: BTreeSet<(&'a str, &'a str)>,
 }
 
@@ -38,10 +40,12 @@ impl<'a> ConditionContext<'a> {
         }
     }
 
-    /// Whether the project of a removed instance still has its service, and could call it.
+    /// Whether a running container of the same project may still call the service of this removed
+    /// instance.
     fn has_callers(&self, record: &Service) -> bool {
         let mut ports = record.port_list().iter();
-        // A worker inherits the ports of its image, but refuses connections on them.
+        // Ignore ports that refuse connections: a background worker inherits the exposed ports of
+        // its image without listening on them.
         ports.any(|port| port.is_named() && !record.traits.is_refusing_port(port.port))
             && (record.name.rsplit_once('/')).is_some_and(|name| self.called.contains(&name))
     }

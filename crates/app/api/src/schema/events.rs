@@ -11,13 +11,15 @@ use super::{AgentStatus, Instance, InstanceStatus};
 /// A change of an instance.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Change {
-    /// Start of the agent, and the number of the change since then, such as `62fb1a04d8f2e-17`.
+    /// ID of the change, such as `62fb1a04d8f2e-17`: an identifier of the agent's current run, and
+    /// a sequence number within that run.
     #[serde(default)]
     pub id: String,
     /// Time at which this agent received the change.
     #[schemars(with = "Timestamp")]
     pub at: String,
-    /// Time from the record's timestamp, by its host's clock, until then; null if this agent inferred the change.
+    /// Propagation delay from the record's timestamp (by its host's clock) until this agent
+    /// received it; null if this agent inferred the change.
     pub latency_ms: Option<f64>,
     /// Whether this agent inferred the change, for example from the death of a host.
     #[serde(default)]
@@ -35,7 +37,7 @@ pub struct Changes<C = Change> {
     pub first: Option<String>,
     /// ID of the latest change.
     pub last: String,
-    /// Whether the list has all changes after `since`.
+    /// Whether the list has all changes after the one in the request's `since` parameter.
     pub complete: bool,
     pub changes: Vec<C>,
 }
@@ -43,18 +45,18 @@ pub struct Changes<C = Change> {
 /// The first event of a stream.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Hello {
-    /// Start of the agent: the first part of each ID.
+    /// Identifier of the agent's current run, which is the first part of each change ID.
     pub epoch: String,
     /// ID of the latest change.
     pub last: String,
-    /// Number of changes that this agent has seen.
+    /// Number of catalog changes that this agent has seen.
     pub version: u64,
     pub agent_version: String,
     pub hostname: String,
     pub cluster_name: String,
 }
 
-/// The event after which a client has missed changes.
+/// The event that tells a client that it has missed changes.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Reset {
     /// ID of the change after which the stream continues.
@@ -74,10 +76,11 @@ pub struct AgentEvent {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Traffic {
     pub at: Timestamp,
-    /// Reason why there are no figures; otherwise null.
+    /// Reason why there are no traffic statistics; otherwise null.
     pub trouble: Option<String>,
     pub ports: Vec<TrafficPort>,
-    /// Ports of this host's stand-ins, with the container's port as `service_port`; missing if there are none.
+    /// Traffic through this host's stand-ins (containers that forward to a service on other hosts),
+    /// with the container's port as `service_port`. Missing if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub named_ports: Vec<TrafficPort>,
 }
@@ -86,10 +89,10 @@ pub struct Traffic {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct TrafficPort {
     pub service_port: u16,
-    /// Name of the service; only for a named port.
+    /// Name of the service; only for an entry of `named_ports`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub service: String,
-    /// True for a named port of UDP; otherwise missing.
+    /// True for a UDP entry of `named_ports`; otherwise missing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub udp: bool,
     #[serde(flatten)]
@@ -100,12 +103,13 @@ pub struct TrafficPort {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct History {
     pub since: Timestamp,
-    /// Agents that have answered.
+    /// Agents that responded.
     pub hosts: Vec<String>,
-    /// Members without an answer: they are not reachable, or not agents of this version.
+    /// Members that did not respond: they are unreachable, or are not agents of this version.
     pub unanswered: Vec<String>,
     pub events: Vec<ClusterEvent>,
-    /// The events of the kind `home`, by service. They stand apart, since clients before 0.6.0 reject that kind.
+    /// The events of the kind `home` (a change of the host that holds a service's data), by
+    /// service. They are listed separately, since clients before 0.6.0 reject that kind.
     #[serde(default)]
     pub homes: Vec<ClusterEvent>,
 }

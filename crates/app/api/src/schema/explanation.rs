@@ -12,9 +12,9 @@ pub struct Explanation {
     /// Name of the service of the selected instances; null if there are none, or several.
     #[serde(default)]
     pub service: Option<String>,
-    /// Name of the host with these routes.
+    /// Name of the host whose routes are explained.
     pub host: String,
-    /// Whether traffic reaches it: the port, or at least one of the instances.
+    /// Whether traffic reaches the requested port, or at least one of the selected instances.
     pub routed: bool,
     pub parts: Vec<Part>,
 }
@@ -24,6 +24,6 @@ pub struct Explanation {
 pub struct Part {
     pub title: String,
     pub routed: bool,
-    /// From the container to the client.
+    /// The steps of the explanation, in order from the container to the client.
     pub steps: Vec<Finding>,
 }

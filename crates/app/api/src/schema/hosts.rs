@@ -11,7 +11,7 @@ use super::{Counts, HostKind, HostState};
 /// All hosts that an agent knows, sorted by name.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Hosts {
-    /// Number of changes that this agent has seen.
+    /// Number of catalog changes that this agent has seen.
     #[serde(default)]
     pub version: u64,
     pub hosts: Vec<Host>,
@@ -26,26 +26,28 @@ pub struct Host {
     pub address: Option<String>,
     /// Whether it is the host of this agent.
     pub own: bool,
-    /// `alive`: it answers probes, or other hosts announce its instances. `suspect`: it did not answer a probe. `dead`: it
-    /// has vanished without leaving. `left`: it has left the cluster, or was forgotten.
+    /// `alive`: the host responds to probes, or other hosts announce its instances. `suspect`: it
+    /// did not respond to a probe. `dead`: it disappeared without leaving. `left`: it has left the
+    /// cluster, or was forgotten.
     #[schemars(extend("enum" = HostState::WORDS))]
     pub state: HostState,
     #[schemars(extend("enum" = HostKind::WORDS))]
     pub kind: HostKind,
-    /// Version of the host's agent. Missing for other programs, and for a host that is no member now.
+    /// Version of the host's agent. Missing for other gossip implementations, and for a host that
+    /// is currently not a member.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub agent_version: String,
     /// Commit from which the agent was built. Missing if unknown.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub agent_commit: String,
-    /// Fingerprint of the key pair that the host announces. Missing without a gossip key, for versions before 0.4.0, and for a
-    /// host that is no member now.
+    /// Fingerprint of the key pair that the host announces. Missing without a gossip key, for
+    /// versions before 0.4.0, and for a host that is currently not a member.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub fingerprint: String,
-    /// Missing if unknown.
+    /// The host's zone; missing if unknown.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub zone: String,
-    /// Missing if unknown.
+    /// The host's region; missing if unknown.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub region: String,
     /// Time of the last contact with a host that is not alive. Null if it is unknown, and while the host is alive.
@@ -66,7 +68,7 @@ pub struct Host {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct ForgottenHost {
     pub name: String,
-    /// Agents that did not answer, or whose version lacks the command.
+    /// Agents that did not respond, or whose version lacks the command.
     pub unconfirmed: Vec<String>,
 }
 

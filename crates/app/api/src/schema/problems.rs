@@ -6,13 +6,15 @@ use problem::Problem;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// What the members report, apart from the problems in `/api/v2/local`.
+/// The problems of the other members and of the cluster as a whole. This agent's own problems are
+/// in `/api/v2/local`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ClusterProblems {
-    /// Members that did not answer, the problems of the others, unfinished deploys, services that do not run, and releases that differ between hosts.
+    /// The problems: members that did not respond, problems that other members report, unfinished
+    /// deploys, services that are not running, and releases that differ between hosts.
     pub problems: Vec<ClusterProblem>,
-    /// Sentences about what could not be judged.
+    /// Notes about what could not be checked.
     pub notes: Vec<String>,
     /// The services that a running deploy is replacing, so that their instances stop and start on purpose.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
@@ -22,7 +24,8 @@ pub struct ClusterProblems {
 /// A problem of other hosts, or of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterProblem {
-    /// The hosts that report it, and on which its remedy applies; empty if it follows from several answers.
+    /// The hosts that report the problem, and on which its fix applies. Empty if the problem was
+    /// found by comparing several hosts' reports.
     pub hosts: Vec<String>,
     pub problem: Problem,
 }
@@ -36,9 +39,9 @@ impl From<Problem> for ClusterProblem {
     }
 }
 
-/// Result of noting a deploy.
+/// Result of recording a deploy.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct DeployNoted {
-    /// Whether the note outlasts this agent.
+    /// Whether the deploy record was saved, so that it survives a restart of the agent.
     pub saved: bool,
 }

@@ -11,7 +11,7 @@ use super::{Mode, RouteObstacle, Transport};
 #[derive(Debug, Clone, Serialize, JsonSchema)]
 #[serde(rename = "Routes")]
 pub struct ServedRoutes {
-    /// The routes include at least this many changes.
+    /// The routes reflect at least this many catalog changes.
     pub version: u64,
     /// Address of the services on this host.
     pub bind_ip: Option<IpAddr>,
@@ -26,7 +26,8 @@ pub struct Routes {
     pub routes: Vec<Route>,
     #[serde(default)]
     pub udp_routes: Vec<Route>,
-    /// Routes of stand-ins, with the container's port as `service_port`; missing if there are none.
+    /// Routes of stand-ins (containers that forward to a service on other hosts), with the
+    /// container's port as `service_port`. Missing if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub named_routes: Vec<Route>,
     #[serde(default)]
@@ -43,16 +44,20 @@ pub struct Route {
     pub mode: Mode,
     #[schemars(length(min = 1))]
     pub endpoints: Vec<Endpoint>,
-    /// Instances that are used when none of the endpoints answers; missing if there are none.
+    /// Fallback instances, used only when none of the endpoints responds; missing if there are
+    /// none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub reserve: Vec<Endpoint>,
-    /// Instances of hosts that have just stopped answering, for which clients or sticky sessions wait; missing if there are none.
+    /// Instances on hosts that have just stopped responding. Clients or sticky sessions wait for
+    /// them. Missing if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub silent: Vec<Endpoint>,
-    /// Whether it has private ports or tunnels, so that the built-in proxy serves it with every data plane; missing if not.
+    /// Whether the route has private ports or tunnels. The built-in proxy then serves it, whichever
+    /// data plane is configured. Missing if false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub private: bool,
-    /// Missing unless an instance has the label `Sticky`, `SidecarBackup` or `OnUnhealthy`. The built-in proxy then serves the route.
+    /// Load-balancing settings. Missing unless an instance has the label `Sticky`, `SidecarBackup`
+    /// or `OnUnhealthy`; if one does, the built-in proxy serves the route.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub balancing: Option<Balancing>,
 }
@@ -85,11 +90,13 @@ pub struct Endpoint {
     pub weight: u8,
 }
 
-/// An instance that is left out of a route: an alive one, or one whose port or mode belongs to others.
+/// An instance that is left out of a route. Either it is alive, or its port or mode conflicts with
+/// that of other instances.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Exclusion {
-    /// 0 for the named ports of the instance.
+    /// The ServicePort of the route; 0 for the ports at which the instance's Compose project
+    /// reaches it by name.
     pub service_port: u16,
     /// `tcp` or `udp`.
     pub protocol: Transport,
@@ -118,18 +125,19 @@ pub struct Proxy {
     pub accept_failures: u64,
     pub access_lines_dropped: u64,
     pub ports: Vec<ProxyPort>,
-    /// A connection of a UDP port is a session of one client.
+    /// The UDP ports. Their connection counts are client sessions.
     pub udp_ports: Vec<ProxyPort>,
-    /// Ports of the connected stand-ins, by service; missing if there are none.
+    /// Ports of the connected stand-ins (containers that forward to a service on other hosts), by
+    /// service; missing if there are none.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub stand_ins: BTreeMap<String, Vec<ProxyPort>>,
-    /// Missing without a gossip key.
+    /// Tunnel statistics; missing without a gossip key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tunnels: Option<Tunnels>,
 }
 
-/// Tunnels of the built-in proxy. A stream leads from another host to an instance of this one: it is a connection, or all
-/// UDP sessions of that host.
+/// Statistics of the built-in proxy's tunnels between hosts. A stream leads from another host to an
+/// instance on this host. It carries either one connection, or all UDP sessions of that host.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Tunnels {
@@ -154,7 +162,7 @@ pub struct ProxyPort {
     #[schemars(extend("enum" = Mode::WORDS))]
     pub mode: Mode,
     pub listening: bool,
-    /// Way in which clients reach the proxy, while it listens.
+    /// How clients' connections reach the proxy (the interception mode), while the port is open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub intake: Option<routes::Intake>,
     /// Reason why the port is not open.
@@ -163,7 +171,8 @@ pub struct ProxyPort {
     pub connections_open: u64,
     pub connections_total: u64,
     pub connections_unserved: u64,
-    /// Connections, requests and datagrams of other machines that a private route has refused.
+    /// Number of connections, requests and datagrams from other machines that were refused because
+    /// the route is private.
     pub refused_total: u64,
     /// Address of the client that was refused last; missing if there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -193,7 +202,7 @@ pub struct ProxyEndpoint {
     pub in_flight: u64,
     pub connections_total: u64,
     pub connect_failures: u64,
-    /// Whether it is selected last because it does not respond.
+    /// Whether the proxy uses this endpoint only as a last resort, because it does not respond.
     pub avoided: bool,
     pub ejections: u64,
     pub sent_bytes: u64,

@@ -17,7 +17,7 @@ pub struct Counts {
     pub unknown: u64,
     pub draining: u64,
     pub tombstone: u64,
-    /// Those of `tombstone` that were not removed: their host is dead.
+    /// The part of the `tombstone` count whose host is dead. These instances were not removed.
     pub down: u64,
 }
 
@@ -34,7 +34,7 @@ pub enum ServiceState {
     Removed,
 }
 
-/// How commands and the page show a service.
+/// The condition of a service, as the CLI and the web UI show it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Condition {
@@ -51,10 +51,11 @@ pub enum Condition {
 /// A reason why instances of a service get no calls.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Cause {
-    /// For `unhealthy`, the instance's document has the evidence.
+    /// Machine-readable reason. For `unhealthy`, the instance's details have the failed health
+    /// check.
     #[schemars(extend("enum" = CauseCode::WORDS))]
     pub code: CauseCode,
-    /// The reason for people.
+    /// Human-readable reason.
     pub text: String,
 }
 
@@ -119,7 +120,8 @@ impl Counts {
 /// All services, sorted by name.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Services {
-    /// Number of changes that this agent has seen. Of two documents from one agent, the one with the greater number is newer.
+    /// Number of catalog changes that this agent has seen. Of two responses from one agent, the one
+    /// with the greater number is newer.
     #[serde(default)]
     pub version: u64,
     pub services: Vec<ServiceSummary>,
@@ -131,26 +133,29 @@ pub struct Services {
 pub struct ServiceSummary {
     pub name: String,
     pub state: ServiceState,
-    /// Missing before version 0.5.0. The traffic's `down` adds the stopped services whose calls fail.
+    /// The condition that the CLI and the web UI show; missing before version 0.5.0. Stopped
+    /// services whose calls fail are additionally marked `down` in the traffic summary.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Condition")]
     pub condition: Option<Condition>,
-    /// Why instances get no calls; missing if all do, and before version 0.6.0.
+    /// Why some instances get no traffic. Missing if all get traffic, and before version 0.6.0.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub causes: Vec<Cause>,
     pub instances: Counts,
     /// Hosts with at least one instance that is not a tombstone.
     pub hosts: usize,
-    /// Dead hosts that had instances of it.
+    /// Dead hosts that had instances of the service.
     pub dead_hosts: BTreeSet<String>,
-    /// Hosts, alive or dead, with a copy of its data that gets no callers, since another host is its home; missing if there
-    /// are none.
+    /// Hosts, alive or dead, that have an extra copy of the service's data. Such a copy gets no
+    /// traffic, because another host is the data's home. Missing if there are none.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub second_copies: BTreeSet<String>,
-    /// The home of its data, if no instance is there; otherwise missing.
+    /// The service's home (the host that holds its data), if no instance runs there; otherwise
+    /// missing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub empty_home: Option<String>,
-    /// Hosts that keep it in mode `tcp`, although others have the mode `http`; missing if there are none.
+    /// Hosts that run the service in mode `tcp` while others use mode `http`; missing if there are
+    /// none.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub tcp_hosts: BTreeSet<String>,
     pub service_ports: BTreeSet<u16>,

@@ -39,7 +39,8 @@ impl ServiceSummary {
         let named = named
             .filter_map(|((protocol, _), route)| (*protocol == Protocol::Tcp).then_some(route));
         let route = named.chain(numbered).find(|route| route.service == name);
-        // The instance with the strongest port claim, whose mode is shown if there is no route.
+        // The instance with the highest-priority claim to a ServicePort. Its mode is shown if the
+        // service has no route.
         let strongest = instances.iter().min_by_key(|record| {
             let claims = record.port_list().iter();
             let claims = claims.filter(|port| port.service_port > 0);

@@ -1,12 +1,13 @@
-//! Delivers changes to one listener, in order, one request at a time.
+//! Delivers changes to one webhook listener, in order, one request at a time.
 //!
-//! A failed request is retried: quickly at first, then at growing intervals until the listener
-//! accepts it or a newer change replaces it. Since every request carries the whole state, a
-//! listener that was unavailable is up to date after the first request that it accepts.
+//! A failed request is retried, quickly at first and then at growing intervals, until the listener
+//! accepts it or a newer change replaces it. Every request carries the whole state. So a listener
+//! that was unavailable is up to date after the first request that it accepts.
 //!
-//! The state is the newest one, so it may include later changes. Receivers written for Go Sidecar
-//! drop an event that is not later than the state they hold, although they may not have acted on it
-//! yet. The time of each event is therefore set after the state that was sent before it.
+//! The state in a request is the newest one, and may already include later changes. Receivers
+//! written for Go Sidecar drop any event that is not newer than the last state they got, even if
+//! they have not acted on that change yet. To prevent this, each event's timestamp is raised, if
+//! necessary, to just after that of the previously sent state.
 
 use std::{
     sync::Arc,

@@ -1,12 +1,13 @@
 //! Webhooks: each change of a service is sent to the configured listeners by POST, with the whole
 //! state.
 //!
-//! Listeners are configured by `LISTENERS_URLS`, by the label `SidecarListener` of a container on
-//! this host, or by `ListenPort` in the static file. The latter two exist as long as their
-//! instances. Each listener has a worker and a cursor in the writer's journal of changes, so that
-//! no listener delays another or the writer.
+//! Listeners come from `LISTENERS_URLS`, from the label `SidecarListener` of a container on this
+//! host, or from `ListenPort` in the static file. The last two kinds exist only as long as their
+//! instance does.
 //!
-//! A slow listener misses old changes, never the last state.
+//! Each listener has its own task, and its own cursor in the catalog writer's journal of changes.
+//! So no listener delays another one or the writer. A slow listener may miss old changes, but
+//! always gets the latest state.
 //!
 //! For sticky load balancers, requests carry the cookie `sidecar-session-host` and any cookies that
 //! the listener has set.
@@ -70,9 +71,9 @@ pub struct WebhookSettings {
     pub urls: Vec<String>,
     /// Name of this host, part of the cookie that ties a listener's requests to one backend.
     pub hostname: String,
-    /// The catalog writer's journal of changes. The writer publishes a snapshot before the change
-    /// that it contains. The journal's capacity bounds a listener's backlog: beyond it, the
-    /// listener misses the oldest changes, never the last.
+    /// The catalog writer's journal of changes. A change appears here only after the snapshot that
+    /// contains it has been published. A listener that falls behind by more than the journal's
+    /// capacity misses the oldest changes, but never the latest.
     pub changes: SharedJournal<Change>,
     /// The newest state.
     pub views_rx: watch::Receiver<Arc<View>>,
@@ -111,8 +112,9 @@ impl Dispatcher {
         dispatcher
     }
 
-    /// Serves the listeners of `listeners_rx` as well, until it is dropped. A new listener receives
-    /// nothing until the next change: it requests the state itself when it starts.
+    /// Keeps the workers in line with the discovered listeners in `listeners_rx`, in addition to
+    /// the configured ones. A new listener receives nothing until the next change, as it fetches
+    /// the initial state itself.
     pub async fn run(mut self, mut listeners_rx: watch::Receiver<Listeners>) {
         loop {
             let wanted = listeners_rx.borrow_and_update().clone();

@@ -1,5 +1,5 @@
-//! `/api/v2/admissions`: invitations, expulsions and guests, and their events for the history.
-//! Every agent has them all.
+//! `/api/v2/admissions`: invitations, expulsions and guests, and the history events derived from
+//! them. Every agent stores the complete lists, so no other host is queried.
 
 use std::time::SystemTime;
 
@@ -13,7 +13,8 @@ use crate::{
     schema::{Admissions, AdmittedHost, Expulsion, Guest, GuestState, Invitation, InvitationState},
 };
 
-/// Returns the response without the lists of invitations, expulsions and guests.
+/// Returns a response with empty lists, which only says why this host lacks its cluster's keys, if
+/// it does.
 pub(super) fn without_lists(api: &Api) -> Admissions {
     let exclusion = match api.commands() {
         Ok(member) => {

@@ -1,13 +1,13 @@
-//! Event log for the clients of `/api/v2/events`: one [`Journal`] per topic. Each event is encoded
-//! once and shared.
+//! Event log for the clients of `/api/v2/events`, with one [`Journal`] per topic.
 //!
-//! The journal of changes keeps [`CHANGES_MAX`] events. The other topics describe a current state,
-//! so their journals keep only the newest event. A client is represented by one cursor per topic,
-//! so it may read at any speed.
+//! The journal of instance changes keeps [`CHANGES_MAX`] events. The other topics describe a
+//! current state, so their journals keep only the newest event. Each client has one cursor per
+//! topic, so it may read at any speed.
 //!
-//! The changes are copied from the catalog writer's journal, which holds records for the history
-//! and the webhooks. This log holds encoded events, with their IDs and arrival times, so that
-//! nothing is encoded per client, and a client that resumes gets the same bytes as the others.
+//! The changes are copied from the catalog writer's own journal, which holds unencoded records for
+//! the history and the webhooks. This log stores each event already encoded, with its ID and
+//! arrival time. So nothing is encoded per client, and a client that resumes gets the same bytes as
+//! the others.
 
 use std::{
     array,
@@ -34,11 +34,12 @@ use crate::{
 pub const CHANGES_MAX: usize = 4096;
 /// Maximum number of changes that a client takes from the journal at a time.
 const BATCH_CHANGES_MAX: usize = 16;
-/// Delay per client after a wake-up. Waking a client and writing to it takes less than half of
-/// this, so all clients together never use more than half a CPU, regardless of the number of
-/// events.
+/// After waking clients, the log sleeps this long for each of them. Waking a client and writing to
+/// it takes less than half of this time. So all clients together use at most half a CPU, however
+/// many events there are.
 const WAKEUP_DELAY_PER_CLIENT: Duration = Duration::from_micros(20);
-/// Shorter delays are accumulated, as timers are not more precise than this.
+/// Minimum sleep after waking clients. Shorter delays are added up until they reach it, as timers
+/// are not more precise.
 const WAKEUP_DELAY_MIN: Duration = Duration::from_millis(1);
 /// Clients are woken in this many groups, one after the other, so that other tasks need not wait
 /// for all clients.
@@ -123,8 +124,8 @@ impl EventLog {
         let _ = self.clients_tx.subscribe().wait_for(has_client).await;
     }
 
-    /// Adds a client, which resumes after the change with the ID `resume`. `hello` encodes the data
-    /// of its first event from the ID of the latest change.
+    /// Adds a client, which resumes after the change with the ID `resume`. `hello` is called with
+    /// the ID of the latest change, and returns the data of the client's first event.
     pub(super) fn connect(
         self: &Arc<Self>,
         topics: impl IntoIterator<Item = Topic>,
@@ -138,15 +139,15 @@ impl EventLog {
         let lasts = journals.each_ref().map(Journal::last);
         drop(journals);
         let from = resumed.unwrap_or(lasts[CHANGES]);
-        // With this ID, a client misses nothing if it loses the connection right after the first
-        // event.
+        // The hello event carries the ID of the client's starting position. So a client that
+        // reconnects right after it misses no change.
         let hello = self.encode_event(from, "hello", &hello(self.id(lasts[CHANGES])));
         let reset = (resume.is_some() && resumed.is_none()).then(|| self.encode_reset(from));
         let cursors = topics.into_iter().map(|topic| {
             let cursor = match topic {
                 Topic::Changes => from,
-                // Replay the latest `hosts` event: it is the only state kept current without a
-                // subscriber.
+                // Replay the latest `hosts` event. Unlike the other state topics, it is kept up to
+                // date even while no client subscribes.
                 Topic::Hosts => 0,
                 _ => lasts[topic as usize],
             };
@@ -191,7 +192,8 @@ impl EventLog {
         format!("{}-{number}", self.epoch)
     }
 
-    /// Returns the number of the change with this ID; `None` if it has another epoch.
+    /// Returns the sequence number in a change ID; `None` if the ID is from another run of the
+    /// agent (another epoch).
     fn parse_change_id(&self, id: &str) -> Option<u64> {
         id.strip_prefix(&self.epoch)?
             .strip_prefix('-')?

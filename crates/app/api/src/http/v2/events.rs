@@ -63,7 +63,7 @@ impl RequestHandler {
     }
 }
 
-/// Returns `true` if this may be the ID of a change, of any epoch.
+/// Returns `true` if `id` has the format of a change ID, from this run of the agent or any other.
 fn is_change_id(id: &str) -> bool {
     id.rsplit_once('-').is_some_and(|(epoch, number)| {
         let is_hex = epoch.bytes().all(|byte| byte.is_ascii_hexdigit());

@@ -1,10 +1,11 @@
 //! `/api/v2/hosts`: all known hosts and their state.
 //!
-//! Gossip lists the members that are alive or suspected, and the catalog those that have died or
-//! left. Records may also name hosts that this agent knows in neither way.
+//! Hosts come from three sources. Gossip lists the members that are alive or suspect. The catalog
+//! lists the members that have died or left. Finally, instance records may name hosts that are in
+//! neither list.
 //!
-//! Once such a host has no live instance, it is `left` if all its instances were withdrawn, and
-//! `dead` if a tombstone was inferred.
+//! A host of the third kind is `alive` while it has a live instance. After that, it is `left` if
+//! all its instances were explicitly withdrawn, and `dead` if this agent inferred that one is gone.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -53,13 +54,15 @@ pub(super) struct Presence<'a> {
 }
 
 impl HostListSnapshot {
-    /// Returns the presence of each host. A new event is sent only when these differ.
+    /// Returns the attributes of each host that the `hosts` event tracks. A new event is sent only
+    /// when they change.
     pub(super) fn presences(&self) -> impl Iterator<Item = Presence<'_>> {
         self.list.hosts.iter().map(|host| Presence {
             name: &host.name,
             state: &host.state,
             address: host.address.as_deref(),
-            // Ignore it for a suspect host, where it is recomputed each time and varies slightly.
+            // Ignore `last_heard` for a suspect host: it is recomputed each time, and varies
+            // slightly.
             last_heard: host
                 .last_heard
                 .as_deref()
@@ -218,7 +221,7 @@ fn host(name: &str, member: Option<&Member>, snapshot: &Snapshot) -> Host {
     }
 }
 
-/// Derives the state of a host that is known only by its records.
+/// Derives the state of a host that is not a gossip member and appears only in instance records.
 fn state_of_records(records: Option<&HostRecords>) -> HostState {
     match records {
         // Other hosts announce its instances.

@@ -1,14 +1,17 @@
-//! `/api/v2`: responses and events in this project's own format. Keys may be added, but never
-//! changed; `crate::schema` has the types.
+//! `/api/v2`: responses and events in this project's own format. JSON keys may be added, but never
+//! changed. `crate::schema` has the types.
 //!
-//! - `admissions`, `hosts`, `instance`, `overview`: the responses, apart from those in
-//!   `super::service_responses`
-//! - `event_log`: journals of events, and their clients
-//! - `events`: server-sent events; `poller`: produces those about hosts, the agent's status and
-//!   traffic
+//! Submodules:
+//!
+//! - `admissions`, `hosts`, `instance`, `overview`: the responses of the same names. Those that
+//!   list services and instances are in `super::service_responses`.
+//! - `event_log`: stores events, and tracks each client's position
+//! - `events`: the stream of server-sent events
+//! - `poller`: produces the events about hosts, the agent's status and traffic
 //! - `explain`: why a service is routed or not
 //! - `names`: looks up a name as a service and as a container
-//! - `history`: events of the last day on all hosts; `traffic`: their traffic statistics
+//! - `history`: events of the last day on all hosts
+//! - `traffic`: traffic statistics of all hosts
 //! - `wait`: waits until all hosts route to instances
 
 pub(super) mod admissions;
@@ -72,13 +75,13 @@ pub(super) enum V2Endpoint {
     Instance(String, String),
     /// Hosts and their state.
     Hosts,
-    /// The homes of services with data.
+    /// The homes of stateful services: the hosts that hold their data.
     Homes,
     /// The containers and data of the named project on all hosts.
     Inventories(String),
     /// The services of a project, compared with its last deploy.
     DeployStatus(String),
-    /// The identity of this host's container engine.
+    /// The identity of this host's Docker daemon.
     Engine,
     /// Invitations and expulsions.
     Admissions,
@@ -178,7 +181,7 @@ impl RequestHandler {
                 Ok(uncached_json(encode(&document)))
             }
             V2Endpoint::Routes => Ok(self.routes(head)),
-            // Not open to pages of other origins: it contains responses of services.
+            // No CORS header here: the health check output may contain the services' own responses.
             V2Endpoint::Local => {
                 // Unknown parameters are ignored here, for backward compatibility.
                 if head.uri.query() == Some("probe=true") {
@@ -277,8 +280,8 @@ impl RequestHandler {
     }
 
     fn routes(&self, head: &Parts) -> Response {
-        // Read before the routes: a version that is slightly too old is harmless, one that is too
-        // new is not.
+        // Read the version before the routes. The response promises routes at least as new as its
+        // version, so the version may be slightly too old, but never too new.
         let version = self.document_cache.latest().snapshot.changes;
         let routes = self.api.views_rx.borrow().routes.clone();
         let document = ServedRoutes {

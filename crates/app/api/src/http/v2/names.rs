@@ -1,8 +1,8 @@
-//! `/api/v2/names/NAME`: whether a name is that of a service, of a container of this host, or of
+//! `/api/v2/names/NAME`: whether a name belongs to a service, to a container on this host, or to
 //! both.
 //!
-//! Catalog records do not store container names. The Docker daemon is asked each time, as a name
-//! passes to a new container at each deploy.
+//! Catalog records do not store container names. The Docker daemon is asked on every request,
+//! because each deploy gives the name to a new container.
 
 use std::time::Duration;
 
@@ -20,8 +20,8 @@ use crate::{
 
 /// Timeout for the list of containers.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(3);
-/// Shorter listing timeout if the name is that of a service, whose commands must not wait for a
-/// hung Docker daemon.
+/// Shorter timeout for listing containers, used if the name already matches a service. Commands for
+/// a service should not be delayed by a hung Docker daemon.
 const SERVICE_LISTING_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl RequestHandler {

@@ -1,8 +1,8 @@
-//! `/api/v2/wait`: responds once instances are healthy and every host routes to them, or once no
-//! host does.
+//! `/api/v2/wait`: responds once certain instances are healthy and every host routes to them. It
+//! can also wait for the opposite: that no host routes to them.
 //!
-//! This agent first waits until its own catalog meets the condition, and then asks all agents for
-//! confirmations. It starts again if the condition is no longer met meanwhile.
+//! This agent first waits until its own catalog meets the condition. It then asks all agents to
+//! confirm. If the condition stops being true in the meantime, it starts again.
 
 use std::{sync::Arc, time::Duration};
 
@@ -99,8 +99,8 @@ impl WaitCondition {
             if expected.is_empty() {
                 return WaitProgress::Unknown;
             }
-            // Go by the status, as the other hosts do: an instance that is excluded from a route
-            // may rejoin it at any time.
+            // Decide by the instances' status and not by the routes, as the other hosts do: a
+            // healthy instance that is excluded from a route may rejoin it at any time.
             if expected.iter().any(|record| record.is_alive()) {
                 return WaitProgress::Pending;
             }
@@ -110,7 +110,8 @@ impl WaitCondition {
                 return WaitProgress::Pending;
             }
         }
-        // Keep the newest instances: the hosts have known the others for a long time.
+        // If there are too many instances, keep the newest: the other hosts have long known the
+        // older ones.
         expected.sort_by_key(|record| std::cmp::Reverse(record.updated));
         expected.truncate(INSTANCES_MAX);
         let keys = expected.into_iter();
