@@ -1,5 +1,5 @@
-//! The CLI commands, and the guest that runs on a laptop. They access a running agent only through
-//! its API and its files.
+//! The CLI commands, including `sidecar connect`, which lets a machine such as a laptop use the
+//! cluster's services. They access a running agent only through its API and its files.
 
 mod api_client;
 pub mod commands;

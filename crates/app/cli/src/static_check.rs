@@ -1,8 +1,9 @@
-//! `sidecar static check`: preview of the services, checks and routes of a static file.
+//! `sidecar static check`: previews the services, health checks and routes of a static file.
 //!
-//! The static source reads the file, `health` plans the checks and `routes` derives the routes, all
-//! with the configuration that an agent has in this environment, so the preview matches the agent.
-//! Services of other hosts are unknown here; one of them may own a ServicePort.
+//! The preview matches what an agent would do, because it uses the agent's code and the
+//! configuration from this environment: the static source reads the file, the `health` crate plans
+//! the checks, and the `routes` crate derives the routes. The services of other hosts are unknown
+//! here, so the preview cannot tell if one of them already owns a ServicePort.
 
 use std::{
     collections::BTreeSet,

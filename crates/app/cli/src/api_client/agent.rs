@@ -1,5 +1,5 @@
-//! HTTP client for an agent's API: one connection per request, limits on every wait and every body,
-//! errors on one line.
+//! HTTP client for an agent's API. It opens one connection per request, limits every wait and every
+//! body size, and formats errors as one line.
 
 use std::{io, marker::PhantomData, time::Duration};
 
@@ -122,7 +122,7 @@ impl AgentClient {
         Ok(self.json_response(path, self.text(path, Method::Get, Duration::ZERO).await?))
     }
 
-    /// Sends a GET request whose timeout is extended by `patience`.
+    /// Sends a GET request. `patience` is added to the default response timeout.
     pub(super) async fn get_with_extra_time<T>(
         &self,
         path: &str,
@@ -131,7 +131,7 @@ impl AgentClient {
         Ok(self.json_response(path, self.text(path, Method::Get, patience).await?))
     }
 
-    /// Sends a POST request without a body, whose timeout is extended by `patience`.
+    /// Sends a POST request without a body. `patience` is added to the default response timeout.
     pub(super) async fn command<T>(
         &self,
         path: &str,

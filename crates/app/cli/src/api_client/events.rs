@@ -1,7 +1,8 @@
-//! Subscription to server-sent events, and their incremental parser, as far as the API uses them.
+//! Subscription to the API's server-sent events, with an incremental parser for the part of the
+//! format that agents use.
 //!
-//! Specification: "event stream interpretation" in the HTML standard. Not supported: the field
-//! `retry`, and a byte order mark, which agents do not send.
+//! Specification: "event stream interpretation" in the HTML standard. The field `retry` and a byte
+//! order mark are not supported, as agents send neither.
 
 use std::time::Duration;
 

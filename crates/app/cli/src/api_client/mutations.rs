@@ -1,5 +1,6 @@
-//! The operations that change an agent or its cluster. Key operations need a [`Proof`], whose file
-//! holds the details of the request.
+//! The API operations that change an agent or its cluster. Operations on gossip keys need a
+//! [`Proof`]: a single-use file in the agent's state directory, which authorises the request and
+//! holds its details.
 
 use std::{fmt, time::Duration};
 
@@ -100,7 +101,8 @@ impl AgentClient {
         self.command(&path, FORGET_EXTRA_TIME).await
     }
 
-    /// Makes a host the home of a service.
+    /// Makes `host` the home of a stateful service, that is, the host whose copy of the data is
+    /// used.
     pub(crate) async fn set_home(
         &self,
         service: &str,
@@ -168,8 +170,8 @@ impl AgentClient {
     }
 }
 
-/// Appends the proof parameter to `path`. The proof must live until the agent has responded:
-/// dropping it removes its file.
+/// Appends the query parameter that identifies the proof file to `path`. The caller must keep the
+/// proof until the agent has responded, because dropping it removes the file.
 fn with_proof(path: &str, proof: Option<&Proof>) -> String {
     format!("{path}?proof={}", proof.map_or("", |proof| &proof.text))
 }

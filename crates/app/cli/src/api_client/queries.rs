@@ -1,5 +1,5 @@
-//! The operations that read from an agent. Those whose response a command prints as JSON return a
-//! [`JsonResponse`].
+//! The API operations that read from an agent. If a command may print the raw response as JSON, the
+//! operation returns a [`JsonResponse`].
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -22,11 +22,12 @@ use super::agent::{AgentClient, JsonResponse, with_query};
 
 /// Extra time for the agent to probe its proxy process.
 const PROBE_EXTRA_TIME: Duration = Duration::from_secs(3);
-/// Extra time for an explanation: the agent may wait for a permit, and query Docker or other hosts.
+/// Extra timeout for `/api/v2/explain`: the agent may queue the request, and query Docker or other
+/// hosts.
 const EXPLAIN_EXTRA_TIME: Duration = Duration::from_secs(5);
 /// Extra time for traffic statistics and problems: the agent waits for hosts that do not respond.
 const TRAFFIC_EXTRA_TIME: Duration = Duration::from_secs(15);
-/// Extra time for the agent to contact all other hosts about homes and data.
+/// Extra timeout for the agent to ask all other hosts where the data of stateful services is.
 pub(super) const HOMES_EXTRA_TIME: Duration = Duration::from_secs(60);
 /// Maximum number of unhealthy instances whose check failure is fetched.
 const FAILURES_MAX: usize = 8;
@@ -232,8 +233,8 @@ impl AgentClient {
         self.get(&path).await?.read()
     }
 
-    /// Fetches the homes; `None` if the agent is of an earlier version. With `probes`, the agent
-    /// also checks whether each home host responds.
+    /// Fetches the homes (the hosts that hold the data of stateful services); `None` if the agent
+    /// is too old. With `probes`, the agent also checks whether each of these hosts responds.
     pub(crate) async fn homes(&self, probes: bool) -> Result<Option<Homes>, Error> {
         let path = format!("/api/v2/homes?probe={probes}");
         read_if_supported(self.get_with_extra_time(&path, HOMES_EXTRA_TIME).await)

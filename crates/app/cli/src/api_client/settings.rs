@@ -1,5 +1,5 @@
-//! Settings of a running agent (`/api/v2/settings`): the resulting configuration, and the
-//! differences from that of this process.
+//! Settings of a running agent (`/api/v2/settings`). Turns them into a configuration, and compares
+//! them with the configuration of this process.
 
 use std::{
     collections::BTreeMap,
@@ -128,7 +128,8 @@ impl LocalAgent {
         let agents = api_beacon::published();
         let mut variables = environment();
         variables.remove("SIDECAR_ADDR");
-        // The configuration may belong to the next agent and name another address.
+        // This process's configuration may be meant for an agent that is yet to start, with another
+        // API address. So prefer the address of the only running agent.
         if agents.len() == 1 {
             variables.remove("SIDECAR_HTTP_BIND");
         }
@@ -140,8 +141,9 @@ impl LocalAgent {
         })
     }
 
-    /// Returns the configuration of this process. Its default directories are those of the agent,
-    /// which may have another user, unless it is meant for a second agent at another gossip port.
+    /// Returns the configuration of this process. Default directories are taken from the running
+    /// agent, which may run as another user. The exception is a configuration with another gossip
+    /// port, which is meant for a second agent.
     pub(crate) fn resolve(&self, flags: &AgentFlags) -> Result<Config, Vec<ConfigError>> {
         let config = flags.resolve_in(ResolvePurpose::Agent, &self.settings.user_directories());
         let port = self.settings.value(BIND_PORT.name());

@@ -1,10 +1,9 @@
 //! Resolves the argument with which `wait`, `drain`, `undrain` and `explain` select instances. A
-//! container's name or full ID is replaced by its instance ID.
+//! container's name or full ID is replaced by its instance ID. Container names work only on the
+//! container's own host.
 //!
-//! A name that a service and a container share means the service. Only the container's own host
-//! knows its name.
-//!
-//! If the choice between the two matters, a message gives the container's ID.
+//! If a service and a container have the same name, the service is selected. If that container
+//! belongs to another service, a message tells the user its ID.
 
 use api::schema::{Container, Named};
 use api_types::selection::{FULL_ID_CHARS, SHORT_ID_CHARS, short_id};
@@ -85,7 +84,8 @@ impl<'a> Subject<'a> {
         Some(self.selector()).filter(|selector| is_id(selector))
     }
 
-    /// Like [`Self::selector`], but keeps the name of a container that is not an instance.
+    /// Like [`Self::selector`], but if the container is not announced as an instance, returns its
+    /// name instead of its ID.
     pub(crate) fn announced_selector(&self) -> &str {
         match self.container() {
             Some(Container { status: None, .. }) => self.word,

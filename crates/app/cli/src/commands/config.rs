@@ -1,4 +1,5 @@
-//! `sidecar config`: prints the settings of its shell or, if that has none, those of the service.
+//! `sidecar config`: prints the agent settings from the current shell's environment. If the shell
+//! has none, prints those of the systemd service.
 
 use config::{
     AgentFlags, Config, ConfigError, invalid_config_error,
@@ -16,7 +17,7 @@ use crate::{
 /// Prints the settings.
 ///
 /// # Errors
-/// If they are invalid, or if an agent starts with them but is of no use to other hosts.
+/// If the settings are invalid, or if other hosts could not reach an agent that uses them.
 pub async fn print_config(
     flags: &AgentFlags,
     json: bool,
@@ -27,7 +28,8 @@ pub async fn print_config(
         .as_ref()
         .map(|packaged| packaged.findings("config"))
         .unwrap_or_default();
-    // A user who may not read the file gets the settings of the shell, and a finding that says so.
+    // If this user may not read the systemd service's settings file, show the shell's settings,
+    // with a finding that says so.
     let service = packaged.filter(|service| service.replaces_shell() && service.settings.is_ok());
     let has_failed = findings.iter().any(|finding| finding.state == Mark::Failed);
     let agent = LocalAgent::find().await;

@@ -146,13 +146,13 @@ async fn show(
     Ok(Exit::Ok)
 }
 
-/// Whether the instance belongs to a project but has no data, so that it gets traffic on any host.
+/// Whether the instance belongs to a stateless Compose service, which gets traffic on any host.
 fn is_without_data(instance: &Instance) -> bool {
     instance.project.as_ref().is_some_and(|part| !part.data)
 }
 
-/// Whether the home host runs the service with plain Compose, as after `sidecar compose --off`.
-/// Such a container is not an instance.
+/// Whether the service's home (the host with its data) runs it with plain Compose, as after
+/// `sidecar compose --off`. Such a container is not announced as an instance.
 async fn runs_with_plain_compose(agent: &AgentClient, home: &Home) -> bool {
     let Some((project, name)) = home.service.rsplit_once('/') else {
         return false;

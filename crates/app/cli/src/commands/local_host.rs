@@ -1,8 +1,8 @@
-//! Implements the interfaces through which the crates `compose` and `fleet` use this host's agent
+//! Implements the traits through which the crates `compose` and `multi_host` use this host's agent
 //! and terminal.
 //!
-//! Each request looks up the agent again, since a session outlives the agent's restart during a
-//! join.
+//! Each request looks up the agent again, because the agent may restart during a `sidecar up`
+//! session, when the host joins the cluster.
 
 use std::time::Duration;
 
@@ -35,8 +35,8 @@ const START_RETRY: RetryPolicy = RetryPolicy {
     interval: Duration::from_millis(100),
 };
 
-/// Retry policy for forgetting a home, which the agent refuses until it has noticed that the
-/// service is gone.
+/// Retry policy for forgetting a service's home (the host with its data). The agent refuses that
+/// until it has noticed that the service is gone.
 const FORGET_RETRY: RetryPolicy = RetryPolicy {
     within: Duration::from_secs(10),
     interval: Duration::from_millis(200),
@@ -85,7 +85,8 @@ impl Cluster for Connection {
             return Err(problem.into());
         };
         let all = agent.instances().await?;
-        // Job locks need Docker discovery, the only way in which the agent sees a job exit.
+        // Locks for one-off jobs need Docker discovery: without it, the agent cannot see a job
+        // exit.
         let has_locks = directory.locks && {
             let local = agent.local_status().await?;
             local.sources.contains_key(SourceName::Docker.as_str())

@@ -115,8 +115,8 @@ fn locality_text(host: &Host) -> String {
     place.trim_matches('/').to_owned()
 }
 
-/// Formats the version as one word, with the commit if other hosts run another build of the same
-/// number.
+/// Formats the agent version without spaces. Adds the commit if other hosts run a different build
+/// with the same version number.
 fn version(host: &Host, all: &[Host]) -> String {
     let (number, commit) = (&host.agent_version, &host.agent_commit);
     let mut namesakes = all.iter().filter(|other| other.agent_version == *number);

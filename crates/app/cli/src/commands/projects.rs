@@ -15,15 +15,16 @@ const NON_HTTP_PORTS: [u16; 14] = [
     25, 53, 389, 1433, 1883, 3306, 4222, 5432, 5672, 6379, 6432, 9092, 11211, 27017,
 ];
 
-/// Splits a service's name into its project and its Compose service name. Agents of 0.4.0 do not
-/// report the project, so named ports also count as a sign of one.
+/// Splits a service's name into its Compose project and its Compose service name; `None` if it is
+/// in no project. Agents of 0.4.0 do not report the project, so a service with named ports also
+/// counts as being in one.
 pub(super) fn split_project_name(service: &ServiceSummary) -> Option<(&str, &str)> {
     let is_in_project = service.project.is_some() || !service.named_ports.is_empty();
     service.name.rsplit_once('/').filter(|_| is_in_project)
 }
 
-/// Returns the names of the services that `word` selects: the one with this name, or else those of
-/// the project with this name, or else those with this Compose service name.
+/// Returns the names of the services that the argument `word` selects. It is tried as a full
+/// service name first, then as a project name, and then as a Compose service name.
 pub(super) fn select<'a>(word: &str, services: &'a [ServiceSummary]) -> Vec<&'a str> {
     let project = word.strip_suffix('/').unwrap_or(word);
     let rules: [&dyn Fn(&ServiceSummary) -> bool; 3] = [
@@ -46,7 +47,8 @@ pub(super) fn missing_http_note(service: &ServiceSummary) -> Option<String> {
     (!hosts.is_empty()).then(|| format!("--http is missing on {}", abbreviated_list(&hosts)))
 }
 
-/// Returns a hint for each project with shown services that are in mode tcp, and may speak HTTP.
+/// Returns a hint to enable mode http for each project that has displayed services in mode tcp
+/// which may speak HTTP.
 pub(super) fn http_hints(all: &[ServiceSummary], is_shown: &dyn Fn(&str) -> bool) -> Vec<Problem> {
     let mut by_project = BTreeMap::<_, Vec<_>>::new();
     for service in all

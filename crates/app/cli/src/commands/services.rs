@@ -322,8 +322,8 @@ async fn warn_down_services(agent: &AgentClient, instances: &[&Instance]) -> Res
     Ok(())
 }
 
-/// Returns a reason for each instance that gets no traffic because its service's home is another
-/// host.
+/// Returns a reason for each instance that gets no traffic because it is not on its service's home
+/// (the host that holds the data).
 async fn second_copies(
     agent: &AgentClient,
     instances: &[&Instance],
@@ -496,8 +496,9 @@ fn instances(
     table
 }
 
-/// Formats ports such as `10080→10.0.0.1:8300/tcp`: the service port, if there is one, and the real
-/// address. The mark of a private port has no space, because spaces separate the ports.
+/// Formats ports such as `10080→10.0.0.1:8300/tcp`: the service port, if there is one, and the
+/// instance's address. The marker for a private port is added without a space, because spaces
+/// separate the ports.
 fn ports(ports: &[Port]) -> String {
     let ports = ports.iter().map(|port| {
         let claim = match port.service_port {

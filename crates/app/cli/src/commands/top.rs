@@ -220,8 +220,8 @@ fn frame(sample: &Sample, sort: Column, width: usize) -> Frame {
     Frame { head, rows }
 }
 
-/// Returns notes that name the failing services, whose rows may be off screen, and then the gaps in
-/// the statistics.
+/// Returns the notes to show with the table. They name the failing services, whose rows may be off
+/// screen, and then say which statistics are missing.
 fn notes(
     Sample {
         summary,

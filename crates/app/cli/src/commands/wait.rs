@@ -152,7 +152,8 @@ impl Options {
         }
     }
 
-    /// Returns a message if the user may have meant a container that the outcome is not about.
+    /// Returns a message if the argument also names a container that the result does not cover, in
+    /// case the user meant that container.
     fn notice(&self, subject: &Subject<'_>, waited: &Waited) -> Option<String> {
         if waited.instances.is_empty() && subject.is_unknown_name() {
             return Some(ONLY_LOCAL_NAMES.to_owned());

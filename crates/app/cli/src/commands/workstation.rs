@@ -1,5 +1,5 @@
-//! Advice for a machine that deploys with `sidecar up` and has no agent of its own: run the command
-//! on a host.
+//! Advice for a workstation: a machine that deploys with `sidecar up` but runs no agent. Commands
+//! that need an agent suggest running them on one of the project's hosts instead.
 
 use std::{
     env,
@@ -58,7 +58,8 @@ fn advice(directory: &Path, args: &[String]) -> Option<Problem> {
         | "wait" | "drain" | "undrain" => ("ssh", "sidecar"),
         "top" => ("ssh -t", "sidecar"),
         "invite" | "expel" | "join-token" => ("ssh -t", "sudo sidecar"),
-        // The other commands act on this machine, and the argument of `join` is a secret.
+        // Suggest nothing for the other commands: they act on this machine, and `join` has a secret
+        // argument that must not be printed.
         _ => return None,
     };
     let file = project_file(directory)?;

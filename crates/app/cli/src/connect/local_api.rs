@@ -1,5 +1,5 @@
-//! The API of a guest, for clients on this machine: like an agent's, but without discovery, gossip
-//! and commands.
+//! The HTTP API that `sidecar connect` serves to clients on this machine. It is like an agent's
+//! API, but without discovery, gossip and commands.
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
@@ -123,8 +123,8 @@ impl LocalApi {
     }
 }
 
-/// Confirms the routing requests of `sidecar wait`, which arrive only once the guest's own routes
-/// match. A guest asks no other host.
+/// Confirms each routing request of `sidecar wait` at once. A request arrives only after this
+/// process's own routes meet the condition, and `sidecar connect` does not ask other hosts.
 async fn confirm_routes(host: String, mut routing_rx: mpsc::Receiver<RoutingRequest>) {
     while let Some(request) = routing_rx.recv().await {
         let own = Confirmation {

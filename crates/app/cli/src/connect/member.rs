@@ -1,8 +1,8 @@
-//! `sidecar connect` on a cluster member, without a guest's join line: this host's agent knows the
-//! services, and its proxy serves them.
+//! `sidecar connect` on a host that is already a cluster member. It needs no invitation: the local
+//! agent knows the services, and the agent's proxy serves them.
 //!
-//! Service ports are forwarded to the bind address, which every user of the host can reach anyway.
-//! Ports of projects need privileges: see `loan`.
+//! Service ports are forwarded to the proxy's bind address, which every user of the host can reach
+//! anyway. The ports of Compose projects need privileges: see the module `shared_socket`.
 
 use std::{
     net::SocketAddr,
@@ -21,8 +21,8 @@ use crate::api_client::{
     agent::AgentClient,
 };
 
-/// Interval at which the agent is asked for services and routes. Its proxy follows the instances at
-/// once.
+/// Interval at which the agent is polled for services and routes. Changes of instances do not wait
+/// for it, as the agent's proxy applies those itself.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Time for an agent that has just started to get its routes.
 const START_TIMEOUT: Duration = Duration::from_secs(8);
@@ -56,7 +56,8 @@ impl Member {
         }))
     }
 
-    /// Publishes the local ports, until the proxy refuses one.
+    /// Keeps the set of local ports up to date with the agent's services. Returns only if the
+    /// agent's proxy refuses to serve a port.
     pub(super) async fn follow(
         mut self,
         forwards: Vec<PortForward>,
@@ -158,8 +159,8 @@ impl Member {
     }
 }
 
-/// Returns the scrape port of a project's service if a forward has its number. That port is not
-/// among the service's own `ports`.
+/// Returns the metrics scrape port of a Compose service, if the user asked to forward that port
+/// number. It needs this special case because it is not in the service's `ports`.
 fn forwarded_scrape_port(
     service: &str,
     ports: &[MemberPort],
@@ -179,8 +180,8 @@ fn forwarded_scrape_port(
     })
 }
 
-/// Returns the ports of a service, without addresses. One without a route counts as TCP: only
-/// routes tell the protocol.
+/// Returns the ports of a service, without addresses. A port without a route is assumed to be TCP,
+/// because only routes include the protocol.
 fn ports(service: &ServiceSummary, routes: &Routes) -> MemberService {
     let mut ports = Vec::new();
     let kinds = [

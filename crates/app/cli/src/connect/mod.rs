@@ -1,9 +1,12 @@
-//! `sidecar connect`: runs a guest in this process, with the built-in proxy at 127.0.0.1 and ::1,
-//! and an API for the other commands. Without a join line, the same ports are forwarded to the
-//! proxy of a [`member`].
+//! `sidecar connect`: makes the cluster's services available on localhost.
 //!
-//! A guest needs no privileges and no Linux-only features, except for stand-ins, which are
-//! optional.
+//! With a guest invitation, this process runs as a guest: a client that uses services without
+//! joining the cluster. It runs the built-in proxy at 127.0.0.1 and ::1, and an API for the other
+//! commands. Without an invitation, it forwards the same ports to the proxy of this host's agent
+//! (see [`member`]).
+//!
+//! A guest needs no privileges and no Linux-only features. The exception is its optional support
+//! for stand-ins, the containers that forward a Compose service to the cluster.
 
 mod local_api;
 mod member;
@@ -42,8 +45,8 @@ use self::{
 };
 use crate::terminal::{Output, output::print_message};
 
-/// How long to wait for the first member before running the program after `--`. Without a program,
-/// the guest waits until it is stopped.
+/// How long to wait for the first contact with a cluster member before running the command after
+/// `--`. Without such a command, the wait is unlimited.
 const FIRST_MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Capacity of the queue of the proxy's traffic samples to send to a member.
 const QUEUED_SAMPLES_MAX: usize = 16;
@@ -105,8 +108,8 @@ struct Session {
 }
 
 enum Role {
-    /// A guest, with its local API, and its settings, which hold the lock on the stand-in
-    /// directory.
+    /// Runs as a guest of the cluster. The settings are kept because they hold the lock on the
+    /// directory for stand-in sockets.
     Guest(Box<(LocalApi, GuestSettings)>),
     /// A cluster member, with this host's name.
     Member(String),
@@ -173,8 +176,8 @@ fn local_proxy(
 ) -> (BuiltinPlane, Planes) {
     options.limits.drain_deadline = Duration::ZERO;
     let planes = Planes {
-        // The proxy's own problems suggest fixes meant for a host; the port table shows those for
-        // this command.
+        // The proxy's own problem reports suggest fixes meant for an agent's host. This command
+        // shows its own fixes in the port table instead.
         reports_problems: false,
         ..Planes::new(outputs.plane_views_tx.subscribe(), shutdown)
     };
@@ -269,7 +272,8 @@ fn rejection_error(refusal: Rejection) -> Error {
 /// instead of the service.
 fn require_ports(ports: &[GuestPort], options: &Options) -> Result<(), Error> {
     let has_program = !options.program.is_empty();
-    // Ignore a port lost to another service: the loser is not served at that number on any host.
+    // Count a port as taken only if another process has it. If it went to another service of the
+    // cluster, the losing service is not served at that number on any host.
     let is_foreign = |port: &GuestPort| {
         let mut same = ports
             .iter()

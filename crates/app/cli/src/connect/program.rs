@@ -1,4 +1,5 @@
-//! The program after `--`, and the signals that end a guest or are meant for that program.
+//! Runs the command given after `--`, and handles the signals that stop `sidecar connect` or are
+//! forwarded to that command.
 
 use std::{
     ffi::OsString,
@@ -23,8 +24,8 @@ const NOT_RUNNABLE: i32 = 126;
 const NOT_FOUND: i32 = 127;
 const SIGNALLED: i32 = 128;
 
-/// Listens for SIGTERM and SIGINT. SIGHUP keeps its action, so that a guest exits with its
-/// terminal, except under `nohup`.
+/// Listens for SIGTERM and SIGINT. SIGHUP keeps its inherited action, so `sidecar connect` exits
+/// when its terminal closes, except under `nohup`.
 #[derive(Debug)]
 pub(super) struct ShutdownSignals {
     terminate: unix::Signal,
@@ -64,7 +65,8 @@ pub(super) async fn run(words: &[OsString], stops: &mut ShutdownSignals) -> i32 
     }
 }
 
-/// Runs the program and forwards signals to it. It may still need its ports while it handles them.
+/// Runs the child command, and forwards signals to it instead of exiting: the child may still need
+/// the forwarded ports while it shuts down.
 async fn wait_for(words: &[OsString], stops: &mut ShutdownSignals) -> io::Result<ExitStatus> {
     let mut command = Command::new(&words[0]);
     let mut child = command.args(&words[1..]).env_remove(VARIABLE).spawn()?;

@@ -1,5 +1,5 @@
-//! The settings of a guest. It shares a few variables with the agent, and has defaults of its own
-//! for them.
+//! The settings of `sidecar connect` as a guest. It reads a few of the agent's environment
+//! variables, but has its own defaults for them.
 
 use std::{
     fs::{self, File},
@@ -34,7 +34,8 @@ const STAND_INS_DIR: &str = "guest";
 pub(super) struct GuestSettings {
     pub(super) line: GuestLine,
     pub(super) config: Config,
-    /// `None` if this guest serves no stand-ins.
+    /// The locked directory for the sockets of stand-ins (containers that forward to the cluster);
+    /// `None` if this guest serves none.
     pub(super) stand_ins: Option<LockedDirectory>,
 }
 
@@ -46,8 +47,8 @@ pub(super) struct LockedDirectory {
 }
 
 impl GuestSettings {
-    /// Whether `SIDECAR_JOIN` is set to something other than a host's join line, which an agent's
-    /// container has in its environment.
+    /// Whether `SIDECAR_JOIN` is set for a guest. A host's join line does not count, because that
+    /// is what an agent's container has in its environment.
     pub(super) fn are_given() -> bool {
         let all = environment();
         all.get(VARIABLE)

@@ -1,5 +1,6 @@
-//! Lets a cluster member reach a port of a project: this process hands a listening socket to the
-//! host's proxy, as a stand-in does. The proxy thus enforces access, and accepts only root and the
+//! Lets `sidecar connect` on a cluster member reach a port of a Compose project. This process opens
+//! a listening socket and hands it to the host's proxy, in the same way as a stand-in container.
+//! Access is therefore enforced by the proxy, which accepts sockets only from root and from the
 //! agent's user.
 
 use std::{
@@ -116,7 +117,7 @@ impl SharedSocket {
             partners: Vec::new(),
         };
         channel.send(&hello, None).await?;
-        // The proxy first requests the ports that the hello lists.
+        // The proxy starts by requesting a socket for each port that the hello message lists.
         match timeout(HANDOVER_TIMEOUT, channel.receive()).await?? {
             (Message::Open(port), _) if port == self.port => {}
             (Message::Refused(reason), _) => {

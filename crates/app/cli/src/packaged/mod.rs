@@ -1,8 +1,8 @@
-//! The packaged agent: the systemd service `sidecar`, whose settings are in a file that no shell
-//! reads.
+//! The agent as the Linux packages install it: the systemd service `sidecar`. Its settings are in
+//! an environment file, so the user's shell does not have them.
 //!
-//! The same host may run an agent by hand or in a container, so each command first determines the
-//! [`ServiceRole`] of the service.
+//! The same host may also run an agent by hand or in a container. So each command first determines
+//! whether the service is the agent that the user means; see [`ServiceRole`].
 
 mod unit;
 
@@ -32,7 +32,8 @@ pub(crate) enum ServiceRole {
     Running,
     /// No agent is running, and the shell has no settings for one, so the user means the service.
     Next,
-    /// No agent runs, and the user is about to start one with the settings of the shell.
+    /// No agent is running, and the shell has settings, so the user is about to start an agent by
+    /// hand.
     Beside,
     /// An agent other than the service is running.
     Other,

@@ -5,7 +5,8 @@ pub(crate) use problem::printable::escape_message as printable_message;
 use problem::printable::escaped;
 pub(crate) use sys::text::format_timestamp_millis;
 
-/// Maximum length of one printed text, in characters: a name may be as long as a record.
+/// Maximum number of characters printed from one untrusted text. A name from the network could
+/// otherwise be as long as a whole catalog record.
 const CHARS_MAX: usize = 400;
 /// Maximum number of names in a sentence.
 const NAMED_MAX: usize = 5;

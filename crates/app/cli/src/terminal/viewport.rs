@@ -56,8 +56,8 @@ impl Viewport {
     }
 }
 
-/// Returns the number of rows that fit into `room` lines; at least one, so that scrolling passes a
-/// row that is too high.
+/// Returns the number of rows that fit into `room` lines. It is at least one, so that the user can
+/// scroll past a row that is taller than the screen.
 fn rows_that_fit<'a>(rows: impl Iterator<Item = &'a Vec<String>>, mut room: usize) -> usize {
     let mut count = 0;
     for row in rows {

@@ -1,5 +1,5 @@
-//! Line breaks for terminals: at words, with a hanging indent. Commands keep their meaning for a
-//! shell. No I/O.
+//! Wraps text for terminals, at word boundaries and with a hanging indent. Shell commands are
+//! wrapped so that they can still be pasted. No I/O.
 
 use unicode_width::UnicodeWidthChar as _;
 
@@ -46,9 +46,9 @@ pub(crate) fn display_width(text: &str) -> usize {
     chars.map(|char| char.width().unwrap_or(1)).sum()
 }
 
-/// Returns the indent of an item's continuation lines: the start of its second column, which
-/// follows two spaces. An item without one continues a little to the right of its start, unless it
-/// is the indented description of the line above.
+/// Returns the indent for an item's continuation lines. If the item has a second column (after two
+/// spaces), they align with that. Otherwise they are indented a little more than the item. The
+/// exception is an indented description of the line above, which keeps its indent.
 fn hanging_indent(item: &str, width: usize) -> usize {
     let start_of = |rest: &str| display_width(&item[..item.len() - rest.trim_start().len()]);
     let second = item.trim_start().split_once("  ");

@@ -1,9 +1,9 @@
-//! Shell completion. `sidecar completions` prints a short script, which passes the words of the
-//! line to the hidden command `sidecar complete`. That finds the candidates in the definition of
-//! the command line, and asks the agent for names.
+//! Shell completion. `sidecar completions` prints a short script, which passes the current command
+//! line to the hidden command `sidecar complete`. That command takes subcommands and flags from the
+//! clap definition, and asks the agent for service and host names.
 //!
-//! The value name of an argument selects its names: `SERVICE` or `NAME` those of services, `HOST`
-//! those of hosts.
+//! An argument's clap value name decides which names are offered: service names for `SERVICE` or
+//! `NAME`, and host names for `HOST`.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -124,7 +124,7 @@ impl<'a> CompletionContext<'a> {
         position
     }
 
-    /// Returns the argument whose value `word`, the word being completed, is.
+    /// Returns the clap argument for which the incomplete `word` is a value.
     fn argument(&self, word: &str) -> Option<&'a Arg> {
         let positional = self.command.get_positionals().nth(self.positionals);
         self.open_flag

@@ -1,7 +1,8 @@
-//! `sidecar compose`: writes an override file with which Compose runs some services of a project on
-//! this host, and stand-ins for the others.
+//! `sidecar compose`: writes a Compose override file that runs only some of a project's services on
+//! this host. Each other service is replaced by a stand-in, a container that forwards to the hosts
+//! that run the service.
 //!
-//! `options` has the flags and `report` the output, which `sidecar deploy` shares.
+//! The submodule `options` has the flags and `report` the output; `sidecar deploy` shares both.
 //! `compose::preparation` does the work.
 
 mod options;
@@ -61,7 +62,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let provide_image = async { image::ensure_exists(docker).await };
     let ((draft, meant), ()) = tokio::try_join!(facts.draft(&mut plan), provide_image)?;
     let moved = facts.commit(&plan, draft, connection).await?;
-    // From here on, the user decides what runs.
+    // Tell the agent to stop comparing this project with its last deploy: from now on, the user
+    // starts and stops the containers with plain Compose.
     connection
         .report_deploy_event(&project.name, DeployEvent::Withdrawn)
         .await;
@@ -71,8 +73,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         sent.apply_phase(DeployPhase::Start, None)?;
     }
     let is_passed = unmanaged::is_override_passed(target, files, &plan.previous, plan.containers);
-    // Read the project as a following `docker compose up` would see it. If Compose fails, the
-    // override file counts as unread.
+    // Read the project as the user's next `docker compose up` would, to find out whether Compose
+    // picks up the override file. If Compose fails, assume that it does not.
     let seen = compose
         .read(if invocation.files.is_empty() {
             files.explicit_files()
@@ -124,8 +126,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     )))
 }
 
-/// Implements `--off`: removes the override file and the stored placement. Needs no agent, which
-/// may already be uninstalled.
+/// Implements `--off`: removes the override file and the stored list of this host's services. Needs
+/// no agent, which may already be uninstalled.
 async fn remove_override(source: &ProjectSource, output: &mut Output) -> Result<Exit, Error> {
     let (project, target) = (&source.project, &source.target);
     let store = PlacementStore::open(&source.docker, &project.name).await;

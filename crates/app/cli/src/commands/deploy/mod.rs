@@ -1,7 +1,8 @@
 //! `sidecar deploy`: updates this host's services to a new version without failed requests.
 //!
-//! `phases` calls `compose::preparation` and `compose::deploy` in turn, and prints through
-//! `progress` and `report`. `sidecar up` runs the same phases, one `stage` at a time.
+//! The submodule `phases` calls `compose::preparation` and then `compose::deploy`. It prints
+//! through the submodules `progress` and `report`. `sidecar up` runs the same phases on each host,
+//! in several stages (see the submodule `stage`).
 
 mod phases;
 pub(crate) mod progress;

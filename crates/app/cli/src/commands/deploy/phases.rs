@@ -1,4 +1,5 @@
-//! The phases of a deploy: lock, plan, images, inspection and rollout.
+//! The phases of a deploy: locking the project, planning, providing the images, inspecting the
+//! containers, and the rollout.
 
 use std::{
     cell::{Cell, RefCell},
@@ -49,8 +50,9 @@ pub(super) async fn deploy(
         .is_none()
         .then(|| git::commit(&source.files.absolute_directory()));
     let mut plan = facts.plan(invocation)?;
-    // The next `sidecar compose` must not conclude from the new containers that the user passes the
-    // override file to Compose.
+    // This deploy passes the override file to Compose itself, and the new containers will show
+    // that. Mark it, so that the next `sidecar compose` does not conclude that the user passes the
+    // file too.
     plan.placement.was_listed = true;
     let provide_image = async {
         if options.dry_run {
@@ -65,8 +67,8 @@ pub(super) async fn deploy(
         project: &meant,
     };
     let engine = source.engine(draft.path());
-    // For a stage, `sidecar up` has already run these checks on all hosts, and printed the
-    // warnings.
+    // When `sidecar up` runs this deploy as one of its stages, it has already run these checks on
+    // all hosts and printed the warnings.
     if stage.is_none() {
         check_services(&release, options)?;
         images::build_and_pull(&engine, &release, options, progress, CONSOLE).await?;
@@ -196,8 +198,8 @@ async fn roll_out(
     };
     if let Ok(containers) = engine::containers(docker, &release.project.name).await {
         CONSOLE.warn(report::direct_callers_warning(release, &containers));
-        // A stage does not know what earlier ones have replaced, so `sidecar up` prints its own
-        // table.
+        // One stage of `sidecar up` does not know what earlier stages have replaced, so
+        // `sidecar up` prints the table itself.
         if is_whole {
             let instances = rollout
                 .agent

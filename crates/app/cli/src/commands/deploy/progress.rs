@@ -27,7 +27,8 @@ const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(8);
 
 pub(crate) struct ProgressPrinter<'a> {
     output: RefCell<&'a mut Output>,
-    /// The step log; `None` if `sidecar up` reads the lines and keeps the log itself.
+    /// The log that displays the steps; `None` if `sidecar up` reads the lines and displays them
+    /// itself.
     log: Option<step_log::LogGuard>,
     is_live: bool,
     /// The running actions, oldest first.

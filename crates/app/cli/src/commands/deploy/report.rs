@@ -41,8 +41,9 @@ pub(super) fn unplaced_warning(release: &Release<'_>, command: &str) -> Option<P
     )
 }
 
-/// Returns the error for a deploy that would remove `services` from their last host. `up api`
-/// leaves the other services alone, so a user may expect the same of `deploy api`.
+/// Returns the error for a deploy that would remove `services` from the last host that runs them.
+/// The user may not intend that: `sidecar up api` leaves the other services alone, whereas
+/// `sidecar deploy api` removes them from this host.
 pub(super) fn last_instance_error(services: &[&str]) -> Problem {
     let names = format_list(services);
     Problem::failed(
@@ -147,8 +148,9 @@ pub(super) fn summary(release: &Release<'_>, steps: &[Step<'_>], time: Duration)
     })
 }
 
-/// After a failed deploy, warns about containers started by plain Compose that remain beside new
-/// ones. They connect directly instead of through stand-ins.
+/// After a failed deploy, warns about old containers from plain Compose that still run beside new
+/// ones. They connect to other services directly, and not through the stand-in containers that
+/// forward between hosts.
 pub(super) fn direct_callers_warning(
     release: &Release<'_>,
     containers: &[LocalContainer],

@@ -49,7 +49,8 @@ pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, 
         match &args.scratch {
             Some(scratch) => preflight::run(scratch, &invocation, agent, &progress, CONSOLE).await,
             None => {
-                // The stage lists the containers to recreate instead.
+                // Ignore the `--recreate` flag: the stage from `sidecar up` already lists the
+                // containers to recreate.
                 invocation.options.recreate.clear();
                 phases::deploy(&invocation, agent, &progress, &interruption).await
             }

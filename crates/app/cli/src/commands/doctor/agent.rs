@@ -1,5 +1,5 @@
-//! A running agent's report about itself: its registered problems, and an OK line for each
-//! component without a failure.
+//! The `doctor` findings that come from a running agent: its current problems, and an OK line for
+//! each component without a failure.
 
 use std::net::SocketAddr;
 
@@ -39,7 +39,8 @@ pub(super) async fn diagnose(agent: &AgentClient) -> (Vec<Finding>, Option<Runni
     let (overview, local): (Overview, Local) = match documents {
         Ok(documents) => documents,
         Err(failure) => {
-            // An agent that rejects the request still owns its ports.
+            // An error response shows that an agent is running, so it is expected to occupy its
+            // ports.
             let has_answered = match failure.exit {
                 Exit::Unreachable => false,
                 Exit::Refused => true,
@@ -111,7 +112,8 @@ async fn rejected_client_warnings(agent: &AgentClient) -> Vec<Problem> {
     warnings.take(REFUSING_PORTS_MAX).collect()
 }
 
-/// Returns the findings of `sidecar connect`: its member, its problems, and its ports.
+/// Returns the findings for a running `sidecar connect`: the cluster member that it uses, its
+/// problems, and its ports.
 fn guest_findings(name: &str, guest: &GuestStatus, problems: Vec<Problem>) -> Vec<Finding> {
     let until = truncate_to_seconds(guest.until);
     let link = match &guest.member {
@@ -167,7 +169,7 @@ fn problems(overview: &Overview, local: &Local) -> Vec<Problem> {
         .collect()
 }
 
-/// Whether a program of this host other than an agent listens at the address of the API.
+/// Whether a process other than an agent listens at the API's address on this host.
 fn is_other_program(place: &AgentEndpoint) -> bool {
     let Ok(ip) = place.address.host.parse() else {
         return false;

@@ -1,5 +1,6 @@
-//! Check for an agent in a container without `--network host`. Programs of the host cannot reach
-//! services through it, and it advertises the address of the container to other hosts.
+//! Checks for an agent that runs in a container without `--network host`. Processes on the host
+//! cannot reach services through such an agent, and it advertises the container's address to other
+//! hosts.
 
 use config::Config;
 use problem::Problem;

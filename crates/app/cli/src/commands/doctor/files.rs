@@ -1,5 +1,5 @@
-//! Checks of the files with secrets. An agent does not check their permissions, and may not see the
-//! settings file.
+//! Checks the files that hold secrets. `doctor` does this because an agent does not check their
+//! permissions, and may be unable to see the settings file.
 
 use std::{os::unix::fs::PermissionsExt as _, path::Path};
 
@@ -34,7 +34,7 @@ fn settings(path: &Path) -> Option<Problem> {
     too_open(PART, path, !0o600).map(Problem::into_warning)
 }
 
-/// Reports a file that has one of these permissions.
+/// Returns a problem if the file's mode has any of the bits in `permissions`.
 fn too_open(part: &str, path: &Path, permissions: u32) -> Option<Problem> {
     let mode = std::fs::metadata(path).ok()?.permissions().mode() & 0o777;
     let path = path.to_string_lossy();

@@ -1,10 +1,10 @@
 //! Checks whether a firewall on this host drops packets from its containers to the services' bind
 //! address.
 //!
-//! Docker adds no rule for packets from containers to their host, so ufw and the like drop them.
-//! The rules of nf_tables, iptables and their front ends can match on anything, so the check does
-//! not interpret them. Instead it connects as a container would (see `bridge_client`) to service
-//! ports that this host itself can reach.
+//! Docker adds no rule for packets from containers to their host, so ufw and similar firewalls drop
+//! them. Firewall rules can match on anything, so the check does not try to interpret them. Instead
+//! it picks service ports that the host itself can reach, and connects to them as a container would
+//! (see `bridge_client`).
 
 use std::{
     collections::BTreeSet,
@@ -123,7 +123,8 @@ pub(super) async fn diagnose(
     )
 }
 
-/// Returns a client for each network behind a bridge of this host, with the subnet.
+/// Returns a simulated container client for each bridge network of this host, paired with the
+/// network's subnet.
 fn clients(networks: &BridgeNetworks, all: &[Interface]) -> Vec<(String, BridgeClient)> {
     let clients = networks.subnets.iter().filter_map(|subnet| {
         let in_subnet = |ip: &IpAddr| match ip {
@@ -227,8 +228,9 @@ fn bridge_patterns(bridges: &[&str]) -> Vec<String> {
     patterns.into_iter().collect()
 }
 
-/// Returns the commands that accept packets from the interfaces of these [`bridge_patterns`] to the
-/// address. A packet has to pass all chains.
+/// Returns the firewall commands that allow packets to the address `to` from interfaces that match
+/// `patterns` (see [`bridge_patterns`]). Every chain needs a rule, because a packet has to pass all
+/// of them.
 fn allow_commands(
     chains: &[InputChain],
     is_ufw: bool,

@@ -1,8 +1,8 @@
 //! Checks for containers without a route to the services' bind address.
 //!
-//! Having none is correct for most containers of an internal network, such as a database. So a
-//! container gets a warning only if the kernel's counters show that it has tried to connect beyond
-//! its networks.
+//! A missing route is normal for most containers on an internal Docker network, such as a database.
+//! So a container gets a warning only if the kernel's counters show that it has tried to connect to
+//! an address outside its networks.
 
 use std::{fs, net::IpAddr, time::Duration};
 
@@ -20,7 +20,8 @@ const LISTED_MAX: usize = 8;
 /// The Docker network that the suggested fix creates.
 const NETWORK: &str = "sidecar-services";
 
-/// Returns the gateway warnings for this host, using the local agent's settings.
+/// Returns warnings about this host's containers that have no route to the services, using the
+/// local agent's settings.
 pub(in crate::commands) async fn warnings(agent: &AgentClient) -> Vec<Finding> {
     let settings = AgentSettings::fetch(agent).await;
     let Some(config) = settings.and_then(|settings| settings.config(&environment()).ok()) else {

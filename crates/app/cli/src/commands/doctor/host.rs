@@ -1,5 +1,5 @@
-//! Checks of the resources that an agent needs on this host, for the case that none runs: ports,
-//! addresses, privileges and programs.
+//! Checks that this host has the ports, addresses, privileges and binaries that an agent needs.
+//! Used when no agent is running.
 
 use std::{io, net::SocketAddr, time::Duration};
 
@@ -34,7 +34,8 @@ fn port(port: AgentPort, address: SocketAddr, config: &Config) -> Finding {
     let [step, name, ..] = port.names();
     let state = match port.try_bind(address) {
         Ok(()) => "is free",
-        // The `bind-ip` step reports the missing address, and an agent may add it.
+        // Not a port problem: the address is missing. The `bind-ip` check reports that, and an
+        // agent may add the address itself.
         Err(error)
             if error.kind() == io::ErrorKind::AddrNotAvailable
                 && address.ip() == config.bind_ip =>

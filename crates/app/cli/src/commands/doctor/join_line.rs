@@ -1,6 +1,8 @@
-//! Adjusts the suggested fixes for an agent without a gossip key. On such a host,
-//! `sidecar join-token` generates the key of a new cluster, which is wrong if the key of an
-//! existing one is written down somewhere. The agent cannot know that.
+//! Adjusts the suggested fixes for an agent without a gossip key.
+//!
+//! The agent suggests `sidecar join-token`, which on such a host generates the key of a new
+//! cluster. That is wrong if the key of an existing cluster is already configured somewhere that
+//! the agent does not read, such as this shell. Only `doctor` can see that.
 
 use api::schema::Overview;
 use config::Config;
@@ -37,7 +39,8 @@ pub(super) fn prefer_existing(
     {
         let advice = Problem::default();
         let advice = match (has_key, finding.step == "keys") {
-            // With a key, the command prints the line of this cluster.
+            // The agent has a key, so `join-token` prints this cluster's join line and generates
+            // nothing.
             (true, false) => None,
             (true, true) if is_set(VARIABLE) => Some(
                 advice
@@ -57,8 +60,8 @@ pub(super) fn prefer_existing(
     }
 }
 
-/// On a single host, replaces the remaining `join-token` suggestions with `sidecar invite`. Only a
-/// running cluster has to be converted with `join-token`.
+/// On a single host, replaces the remaining `join-token` suggestions with `sidecar invite`.
+/// `join-token` is needed only to add a key to a cluster that already has several hosts.
 pub(super) fn prefer_invitation(findings: &mut [Finding], overview: &Overview) {
     if !overview.is_single_host() || overview.status.encrypted != Some(false) {
         return;

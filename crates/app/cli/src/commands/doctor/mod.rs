@@ -1,10 +1,11 @@
-//! `sidecar doctor`: reports problems of this host, with cause and remedy, with or without a
-//! running agent.
+//! `sidecar doctor`: reports the problems of this host, each with its cause and fix.
 //!
-//! A running agent knows its problems, with its own user, files and network: the command shows
-//! them, and tests only what the agent cannot see, such as a firewall between its host and the
-//! containers. Without an agent, the command tests what one would need, with the settings of this
-//! shell or of the service, and without changing anything.
+//! If an agent is running, the command shows the problems that the agent reports, since the agent's
+//! user, files and network may differ from this shell's. It additionally tests what the agent
+//! cannot see, such as a firewall between the host and its containers.
+//!
+//! If no agent is running, the command tests whether one could start, without changing anything. It
+//! uses the settings of this shell or of the systemd service.
 
 mod agent;
 mod container;
@@ -76,8 +77,8 @@ pub(super) async fn run(
     if let Some(index) = findings.iter().position(is_unreachable)
         && let Some(problem) = advice()
     {
-        // Replace only this finding: the others still matter if this machine is about to become a
-        // host.
+        // Replace only the "no agent" finding: the others still matter if this machine is about to
+        // join a cluster.
         findings.remove(index);
         findings.insert(0, problem.into());
     }
@@ -120,7 +121,8 @@ async fn diagnose(
         Some(agent) => agent::diagnose(agent).await,
         None => (Vec::new(), None),
     };
-    // A guest or a remote agent needs no checks of this machine.
+    // Checks of this machine are irrelevant if the API belongs to `sidecar connect` or to a remote
+    // agent.
     let is_guest = running
         .as_ref()
         .is_some_and(|running| running.overview.guest.is_some());
@@ -169,7 +171,8 @@ async fn diagnose(
         findings.extend(sources::diagnose(&config).await);
         findings.extend(seeds::diagnose(&config.join_settings()).await);
     }
-    // The files and the network of this process are not those of an agent in a container.
+    // Skip these checks for an agent in a container: it sees other files and another network than
+    // this process.
     if !is_elsewhere {
         findings.extend(files::diagnose(&config, running.is_some()).await);
         #[cfg(target_os = "linux")]
@@ -197,8 +200,8 @@ fn warnings(config: &Config) -> Vec<Finding> {
         .collect()
 }
 
-/// Returns the configuration of the running agent, or without one that of this process, with
-/// findings about it.
+/// Returns the configuration to check, with findings about it: that of the running agent if there
+/// is one, or else that of this process.
 fn configuration(
     is_running: bool,
     settings: Option<&AgentSettings>,

@@ -1,8 +1,8 @@
-//! Checks whether containers can resolve the names of the agent's DNS server.
+//! Checks whether containers can resolve the names that the agent's DNS server provides.
 //!
-//! Docker gives containers the upstream servers of a resolver on the host, such as
-//! systemd-resolved, so a name that resolves on the host may be unknown to them. The check queries
-//! a container's name servers from inside its network namespace.
+//! A name that resolves on the host may still fail in containers: if the host uses a local resolver
+//! such as systemd-resolved, Docker bypasses it and gives containers its upstream servers. So the
+//! check queries a container's name servers from inside its network namespace.
 
 use std::{
     fs, io,
@@ -155,8 +155,8 @@ fn is_usable(server: SocketAddr) -> bool {
     server.port() == DNS_PORT && !server.ip().is_loopback() && !server.ip().is_unspecified()
 }
 
-/// Returns the name servers to use for all other names: the container's own, or else those of the
-/// host that the container can reach.
+/// Returns the name servers for names outside the agent's domain: the container's own servers, or
+/// else those of the host's servers that the container can reach.
 fn other_servers(own: &[IpAddr], agent: IpAddr) -> Vec<IpAddr> {
     let of_host = HOST_FILES
         .iter()
@@ -219,7 +219,8 @@ fn ask(socket: &UdpSocket, server: IpAddr) -> io::Result<LookupOutcome> {
     socket.set_read_timeout(Some(ANSWER_TIMEOUT))?;
     socket.connect((server, DNS_PORT))?;
     socket.send(QUERY)?;
-    // The ID, and the flags, which end with the response code.
+    // Read the first four bytes of the DNS header: the ID, and the flags, which end with the
+    // response code.
     let mut head = [0xff; 4];
     socket.recv(&mut head)?;
     Ok(match head[3] & 0x0f {

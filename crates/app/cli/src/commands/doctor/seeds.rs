@@ -1,5 +1,5 @@
-//! Checks of the seeds, for the case that no agent runs: name resolution, connections to the gossip
-//! port, and clocks.
+//! Checks the seed hosts when no agent is running: resolves their names, connects to their gossip
+//! ports, and compares their clocks with this host's.
 
 use std::time::Duration;
 
@@ -84,7 +84,8 @@ async fn clock_offset(address: Address) -> Option<f64> {
     Some(theirs.duration_since(before).as_secs_f64() - half)
 }
 
-/// Compares the local clock with those of the seeds, by the lower median, as the cluster does.
+/// Compares the local clock with the seeds' clocks. Like the agents, it uses the lower median of
+/// the offsets.
 fn check_clock(mut offsets: Vec<f64>) -> Option<Finding> {
     offsets.sort_unstable_by(f64::total_cmp);
     let median = *offsets.get(offsets.len().checked_sub(1)? / 2)?;

@@ -1,5 +1,5 @@
-//! Checks of the discovery sources, for the case that no agent runs: the Docker engine, the
-//! Kubernetes API and the static file, read by the agent's code.
+//! Checks the discovery sources when no agent is running: the Docker daemon, the Kubernetes API and
+//! the static file. It reads them with the same code as the agent.
 
 use std::{io, time::Duration};
 

@@ -1,5 +1,6 @@
-//! `sidecar drain` and `sidecar undrain`: take an instance of the agent's own host out of traffic,
-//! or put it back. `host` does the same for all of them.
+//! `sidecar drain` and `sidecar undrain`: take an instance on the agent's own host out of traffic,
+//! or put it back. The submodule `host` implements `--host`, which applies to all of the host's
+//! instances.
 
 mod host;
 
@@ -207,8 +208,8 @@ fn is_complete(applied: &Applied) -> bool {
     applied.unconfirmed.is_empty() && applied.not_asked.is_empty()
 }
 
-/// Returns the lines with the hosts that have confirmed a command within `wait`, and with the
-/// others.
+/// Returns output lines that list the hosts that confirmed a command within `wait`, and those that
+/// did not.
 fn confirmations(applied: &Applied, wait: Duration, output: &Output) -> Vec<String> {
     let late = format!("not confirmed within {} by", format_duration(wait));
     let lines = [
@@ -219,8 +220,8 @@ fn confirmations(applied: &Applied, wait: Duration, output: &Output) -> Vec<Stri
     lines.into_iter().flatten().collect()
 }
 
-/// Returns an error with the command for the right host, since only the instance's own host accepts
-/// commands for it.
+/// Returns the error for an instance on another host. It suggests the command to run there, since
+/// only an instance's own host can drain it.
 async fn wrong_host_error(agent: &AgentClient, host: &str, what: &str, command: &str) -> Error {
     let place = address_of(agent, host)
         .await

@@ -91,8 +91,8 @@ pub(super) async fn run(
     })
 }
 
-/// Returns a hint to enable mode http for a project's service whose errors and latency are not
-/// measured, unless a step already names the hosts that lack it.
+/// Returns a hint to enable mode http for a Compose service, which would add error and latency
+/// statistics. Returns `None` if the explanation already names the hosts that lack that mode.
 async fn http_hint(agent: &AgentClient, name: &str, explanation: &Explanation) -> Option<String> {
     let mut steps = explanation.parts.iter().flat_map(|part| &part.steps);
     if !name.contains('/') || steps.any(|step| step.step == routes::MODE_COMPONENT) {
@@ -172,7 +172,7 @@ async fn fetch(
     Ok(explain(subject, &world))
 }
 
-/// Returns the container engine that the agent uses. If the agent does not publish its settings,
+/// Returns the agent's settings for the Docker daemon. If the agent does not publish its settings,
 /// those of this process are used.
 async fn engine(agent: &AgentClient, flags: &AgentFlags) -> Option<Engine> {
     let config = match AgentSettings::fetch(agent).await {

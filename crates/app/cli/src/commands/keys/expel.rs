@@ -105,8 +105,8 @@ fn report(expelled: &Expelled) -> Vec<String> {
     lines
 }
 
-/// Returns a warning about hosts with version 0.4, whose replaced proxy processes do not learn of
-/// an expulsion.
+/// Returns a warning about hosts that run version 0.4. There, an old proxy process that has been
+/// replaced but still runs does not learn of an expulsion.
 fn old_proxy_warning(expelled: &Expelled, hosts: &[Host]) -> Option<String> {
     // Versions before 0.4.0 have no expulsions.
     let earlier = hosts

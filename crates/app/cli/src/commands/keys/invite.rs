@@ -1,8 +1,8 @@
-//! `sidecar invite`: prints a join line without a gossip key, which admits hosts for a short time,
-//! or a guest.
+//! `sidecar invite`: prints an invitation, which is a temporary join line that contains no gossip
+//! key. It admits either new hosts or a guest (a `sidecar connect` client).
 //!
-//! An agent that is alone and has no key first creates a private cluster. This command generates
-//! the secret; the agent gets only what it needs to verify it.
+//! If the agent is the only host and has no key, it first creates a private cluster. This command
+//! generates the invitation's secret. The agent receives only what it needs to verify that secret.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -37,8 +37,8 @@ use crate::{
 /// Default validity of a join line: for a host, and for a guest.
 const TTL: Duration = Duration::from_secs(600);
 const GUEST_TTL: Duration = Duration::from_secs(8 * 3600);
-/// Maximum length of a guest's name, and maximum number of names in its invitation. All members
-/// store them.
+/// Maximum length of a guest's name, and maximum number of `--only` services in its invitation.
+/// Both are limited because every member stores them.
 const NAME_BYTES_MAX: usize = 48;
 const ONLY_MAX: usize = 64;
 /// Maximum validity of a join line.

@@ -116,8 +116,8 @@ fn read_input() -> Result<Zeroizing<String>, Error> {
     Ok(text)
 }
 
-/// Reads lines while they hold an incomplete token. The rest of a wrapped one would otherwise go to
-/// the shell.
+/// Keeps reading lines while the join token is incomplete. Otherwise the rest of a token that was
+/// pasted with line breaks would go to the shell.
 fn read_pasted(input: &mut dyn BufRead, text: &mut String) -> io::Result<()> {
     loop {
         let start = text.len();
@@ -144,7 +144,8 @@ fn extract_join_token(text: &str) -> Result<JoinToken, Error> {
     })
 }
 
-/// Sends a join request to the agent. Returns the agent as it runs afterwards, and its response.
+/// Sends a join request to the agent, which may restart as a result. Returns a fresh handle for the
+/// agent, and its response.
 pub(super) async fn send_join_line(
     running: KeyAgent,
     connection: &Connection,
@@ -159,8 +160,9 @@ pub(super) async fn send_join_line(
              over this join line; `sudo sidecar doctor` shows how to fix it",
         ));
     }
-    // Lock out concurrent commands, whose requests the agent's restart would break. If locking
-    // fails, creating the proof fails too and reports why.
+    // Take a lock against concurrent commands, because the agent's restart would break their
+    // requests. A locking error is ignored: writing the proof file then fails too, and reports the
+    // reason.
     let directory = state_directory(&running.config)?.to_owned();
     let _lock = blocking(move || command_proof::lock(&directory)).await;
     let before = running.agent.overview().await?;

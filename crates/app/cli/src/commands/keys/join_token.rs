@@ -1,12 +1,14 @@
 //! `sidecar join-token`: prints the join line of a private cluster, and changes the cluster's keys.
 //!
-//! The secret is read from the state directory, never from the API. The agent changes the cluster's
-//! keys; this command only requests that. If an agent with keys is running, the line has a key that
-//! this agent accepts; see `keys::join::key_probe`.
+//! The key in the join line never comes from the API. It is read from the state directory, the
+//! agent's key file, or this process's environment. If an agent with keys is running, the command
+//! first tests that this agent accepts the key; see `keys::join::key_probe`.
 //!
-//! The key may also come from the agent's key file or from this process's variables. Other users
-//! cannot read a key that this command stores. It stores none if an agent is running but its API
-//! does not respond. `--without` rejects an unknown name.
+//! If there is no key yet, the command stores a new one, which other users cannot read. It stores
+//! none if an agent is running but its API does not respond.
+//!
+//! The agent carries out key changes; this command only requests them. An unknown host name in
+//! `--without` is an error.
 
 use std::{
     fs, io,
@@ -138,10 +140,11 @@ async fn current_token(running: Option<KeyAgent>, flags: &AgentFlags) -> Result<
     }
 }
 
-/// Returns the configuration of the systemd service if it has a key that no agent uses yet.
+/// Returns the configuration of the systemd service if it has a gossip key that no agent uses yet.
 ///
 /// # Errors
-/// If its file contains a key that has no effect: a new key would create a second cluster.
+/// If the service's settings file contains a key that the agent would ignore. Generating a new key
+/// would then create a second cluster.
 pub(super) async fn service_with_key(
     flags: &AgentFlags,
     is_running: bool,
@@ -245,7 +248,8 @@ impl Options {
 impl KeyAgent {
     /// Returns the token of the agent's cluster. `own` is the configuration of this process.
     async fn token(&self, own: Option<Config>) -> Result<JoinToken, Error> {
-        // The agent hides its secrets, but this process may have the same variables.
+        // The API does not reveal the agent's keys, but this process's environment may have the
+        // same ones.
         let own = own.map_or(GossipKeys::None, |own| own.gossip_security.keys);
         let (of_agent, path) = match &self.config.gossip_security.keys {
             keys @ GossipKeys::File(path) => (configured_keys(keys, None).await, Some(&**path)),
@@ -267,8 +271,8 @@ impl KeyAgent {
             let Some(keys) = keys else { continue };
             reason = match self.test_key(&keys).await {
                 KeyTest::Accepted => return Ok(self.with_key(&keys)),
-                // SIDECAR_GOSSIP_ALLOW may exclude this host itself, but the key is from the
-                // agent's own file.
+                // No response, perhaps because SIDECAR_GOSSIP_ALLOW excludes this host. Trust the
+                // key anyway, as it comes from the agent's own file.
                 KeyTest::Unanswered if is_shared == Some(true) => return Ok(self.with_key(&keys)),
                 KeyTest::Unanswered => {
                     "cannot test the key: the gossip port does not answer this host (SIDECAR_GOSSIP_ALLOW)"
@@ -412,12 +416,13 @@ fn stored_keys(directory: Option<&Path>) -> Result<Option<StoredKeys>, Error> {
     state_files::read(directory).map_err(|error| keys_file_error(directory, &error))
 }
 
-/// Returns the keys in the state directory, or stores new ones. `is_open` is for a running cluster
-/// in plain text.
+/// Returns the keys in the state directory, or generates and stores new ones. `is_open` means that
+/// the cluster already runs and gossips in plain text.
 fn stored_or_new(directory: &Path, is_open: bool) -> Result<KeyDocument, Error> {
     let keys = stored_keys(Some(directory))?.map(|stored| stored.document);
-    // Ignore private keys if the cluster gossips in plain text. They are leftovers: an agent that
-    // started with them would lose contact, and other hosts may have newer ones.
+    // If the cluster gossips in plain text, ignore stored keys that require encryption. They are
+    // leftovers: an agent that started with them would lose contact, and other hosts may have newer
+    // ones.
     if let Some(keys) = keys.filter(|keys| !is_open || keys.protection == Protection::Open) {
         return Ok(keys);
     }
@@ -428,7 +433,8 @@ fn stored_or_new(directory: &Path, is_open: bool) -> Result<KeyDocument, Error> 
     Ok(keys)
 }
 
-/// Lets the agent of a user read the keys that this command has stored under `sudo`.
+/// Gives the keys that this command stored under `sudo` to the state directory's owner, so that an
+/// agent running as that user can read them.
 fn give_keys_to_owner(directory: &Path) -> io::Result<()> {
     let owner = fs::metadata(directory)?.uid();
     lchown(directory.join(state_files::KEYS_FILE), Some(owner), None)

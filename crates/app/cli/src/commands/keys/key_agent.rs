@@ -100,7 +100,7 @@ impl KeyAgent {
         Err(Error::msg(text).with_exit(Exit::Unreachable))
     }
 
-    /// Returns the agent, which has to run with a join line.
+    /// Finds this host's agent. Fails unless it is running and has a join line.
     pub(super) async fn with_join_line(
         connection: &Connection,
         command: &str,
@@ -183,7 +183,8 @@ impl KeyAgent {
         Error::msg(format!("{reason}; {remedy}"))
     }
 
-    /// Creates the single-use proof that authorises one request to the agent and carries `content`.
+    /// Writes the single-use proof file that authorises one request to the agent and carries
+    /// `content`.
     pub(super) fn proof(&self, content: &[u8]) -> Result<Option<Proof>, Error> {
         let directory = state_directory(&self.config)?;
         if self.sees_same_file(directory) == Some(false) {
@@ -191,7 +192,8 @@ impl KeyAgent {
         }
         match Proof::create(directory, content) {
             Ok(proof) => Ok(Some(proof)),
-            // The agent accepts no proofs. Send the request without one, so that it reports why.
+            // The agent has no directory for proof files. Send the request without one, so that the
+            // agent reports the reason.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(keys_file_error(directory, &error)),
         }

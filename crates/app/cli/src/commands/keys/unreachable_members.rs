@@ -1,7 +1,7 @@
-//! Tests connections from a host that has just joined to the addresses that the members advertise.
+//! Tests whether a host that has just joined can connect to each member's advertised address.
 //!
-//! The join itself proves only the address in the join line, which `invite --via` may have taken
-//! from another network.
+//! A successful join shows only that the address in the join line is reachable. With
+//! `invite --via`, that address may be in another network than the advertised ones.
 
 use std::{net::SocketAddr, time::Duration};
 

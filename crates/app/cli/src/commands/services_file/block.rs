@@ -1,5 +1,5 @@
-//! The block of lines in a file like `/etc/services` that sidecar maintains, separated from all
-//! other lines. No I/O.
+//! Finds and replaces the block of lines that sidecar maintains in a file like `/etc/services`. All
+//! other lines are preserved. No I/O.
 
 use std::collections::BTreeSet;
 

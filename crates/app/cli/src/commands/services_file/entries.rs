@@ -9,16 +9,19 @@ use dns::names::assign_labels;
 /// Ports by name and protocol (`tcp` or `udp`).
 pub(super) type Ports = BTreeMap<(String, &'static str), u16>;
 
-/// Ports with their names, and one sentence for each omitted service with the reason.
+/// The named ports to write, and a message for each omitted service that gives the reason.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Entries {
     pub(super) ports: Ports,
     pub(super) left_out: BTreeSet<String>,
 }
 
-/// Returns names for all services with a ServicePort, healthy or not: a service keeps its port
-/// while it exists. If several services claim a port, the one that the agent routes gets it.
-/// Without a route, the oldest claim that is not excluded in favour of another service gets it.
+/// Returns a name for the ServicePort of each service, healthy or not, since a service keeps its
+/// port as long as it exists.
+///
+/// If several services claim a port, the one that the agent routes gets it. If the port has no
+/// route, the oldest claim wins, ignoring claims that the agent has excluded in favour of another
+/// service.
 pub(super) fn entries(instances: &Instances, routes: &Routes) -> Entries {
     let mut entries = Entries::default();
     add(&mut entries, Protocol::Tcp, instances, routes);

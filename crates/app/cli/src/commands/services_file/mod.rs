@@ -1,11 +1,14 @@
 //! `sidecar services-file`: names for the well-known ports of services, as lines of
 //! `/etc/services`.
 //!
-//! - `entries`: names and their ports
-//! - `block`: separates the lines of sidecar from all others
+//! Submodules:
+//!
+//! - `entries`: chooses the names and their ports
+//! - `block`: separates sidecar's lines from the rest of the file
 //! - `replace`: replaces the content of a file
 //!
-//! Go without cgo reads the file only once, and finds names of up to 25 characters.
+//! Go programs built without cgo read the file only once, and find only names of up to 25
+//! characters.
 
 mod block;
 mod entries;
@@ -31,7 +34,8 @@ use crate::{
     terminal::output::{Notices, Output, print_message},
 };
 
-/// Maximum length of the file. A file with all registered ports has a quarter of it.
+/// Maximum size of the services file. A file that lists all registered ports is a quarter of this
+/// size.
 const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// Maximum number of attempts while other programs write to the file.
 const ATTEMPTS: usize = 5;
@@ -106,7 +110,7 @@ async fn watch(agent: &AgentClient, file: &mut ServicesFile<'_>) -> Result<Exit,
             Err(failure) if matches!(failure.exit, Exit::Usage | Exit::Refused) => {
                 return Err(failure);
             }
-            // Until the agent responds again, the content of the file is the best one available.
+            // Leave the file as it is until the agent responds again.
             Err(failure) => trouble.set([format!("{failure}; the file is not changed")]),
         }
         tokio::time::sleep(POLL_INTERVAL_MIN).await;

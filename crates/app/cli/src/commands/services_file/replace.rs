@@ -1,9 +1,8 @@
-//! Atomic replacement of a file's content. Readers see either the old content or the new one, since
-//! a new file is renamed over the old one. If this is impossible because the file itself is
-//! mounted, the content is overwritten in place, so that the file holds nothing but whole lines at
-//! any time.
+//! Replaces a file's content, keeping its owner and mode.
 //!
-//! The file keeps its owner and mode.
+//! Normally a new file is renamed over the old one, so readers see either the old or the new
+//! content. That is impossible if the file itself is a mount point. The content is then overwritten
+//! in place, in such a way that the file holds only whole lines at any time.
 
 use std::{
     fs::{self, File},
@@ -47,8 +46,8 @@ pub(super) fn replace(
     Ok(ReplaceOutcome::Done)
 }
 
-/// Returns whether the error allows a write in place: a mounted file is busy, and a directory may
-/// be read-only although the file in it is writable.
+/// Returns whether a failed rename should be retried as a write in place. That applies to a mounted
+/// file (which is busy), and to a writable file in a read-only directory.
 fn cannot_be_renamed(error: &io::Error) -> bool {
     matches!(
         error.kind(),

@@ -1,7 +1,7 @@
 //! `sidecar status`: this host, its cluster, the projects and the worst problems, on one screen.
 //!
-//! The command only selects from the agent's responses. Each line that omits something names the
-//! command that shows the rest.
+//! The command runs no checks itself; it only summarises the agent's responses. Where a line omits
+//! details, it names the command that shows them.
 
 mod report;
 mod screen;

@@ -142,7 +142,8 @@ impl<'a> Report<'a> {
     }
 }
 
-/// Summarises, in one warning, the problems that this host's agent has not registered itself.
+/// Returns one warning that summarises the problems of the rest of the cluster, which this host's
+/// agent does not list as its own.
 pub(super) fn cluster_warning(documents: &StatusInputs) -> Option<Problem> {
     let count = host_state_problems(documents).len()
         + service_problems(documents).len()
@@ -228,14 +229,16 @@ fn hosts_by_project(documents: &StatusInputs) -> BTreeMap<&str, BTreeMap<&str, B
     projects
 }
 
-/// Returns the problems, each cause before its effects: this host, other hosts, services.
+/// Returns all problems, with likely causes before their effects: first those of this host, then
+/// those of other hosts, then those of services.
 fn problems(documents: &StatusInputs) -> Vec<ClusterProblem> {
     let status = &documents.overview.status;
     let unready = (!status.ready).then(|| {
         Problem::failed("agent", "the agent is not ready")
             .because(format!("it is waiting for: {}", status.awaited.join(", ")))
     });
-    // Rank a stale catalog as a failure, so that it precedes everything that it makes unreliable.
+    // Rank a stale catalog as a failure, so that it is listed before the other problems, which may
+    // be based on outdated data.
     let stale = status.staleness_warning().map(|stale| Problem {
         severity: Severity::Failed,
         ..stale
@@ -246,8 +249,8 @@ fn problems(documents: &StatusInputs) -> Vec<ClusterProblem> {
     let (failures, warnings): (Vec<_>, Vec<_>) = own
         .cloned()
         .partition(|own| own.severity == Severity::Failed);
-    // These failures are usually effects: a host is alone because the others are dead, and services
-    // are missing for any of these reasons.
+    // List these failures later, as they are usually caused by others: a host is alone because its
+    // peers are dead, and services are missing as a result of any other failure.
     let (effects, failures): (Vec<_>, Vec<_>) = failures
         .into_iter()
         .partition(|own| own.part == "seeds" || own.code == Some(Code::MissingService));

@@ -21,7 +21,7 @@ const COLUMNS: usize = 80;
 const PROJECT_ROWS_MIN: usize = 6;
 /// Maximum rows per problem, as the output of a health check may fill a screen.
 const PROBLEM_ROWS_MAX: usize = 4;
-/// Width of the labels of the first rows.
+/// Width of the label column in the header rows.
 const LABEL_COLUMNS: usize = 8;
 
 pub(super) fn lines(report: &Report<'_>, output: &Output) -> Vec<String> {
@@ -174,8 +174,8 @@ fn rows(lines: &[String], width: usize) -> usize {
     lines.iter().map(of_line).sum()
 }
 
-/// Truncates `lines` to `room` rows, ending with a line that `rest` formats from the number
-/// omitted.
+/// Truncates `lines` to `room` terminal rows. If lines are omitted, `rest` is called with their
+/// number and formats the final line.
 fn shorten(lines: &mut Vec<String>, room: usize, width: usize, rest: impl Fn(usize) -> String) {
     if rows(lines, width) <= room {
         return;

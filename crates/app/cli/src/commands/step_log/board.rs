@@ -13,8 +13,8 @@ const ROWS_MAX: usize = 2000;
 pub(super) struct ProgressBoard {
     /// The rows, in the order of their first steps.
     rows: Vec<Row>,
-    /// Pairs of host and a line saying what it is waiting for between steps, kept until its next
-    /// step.
+    /// For each host that is waiting between steps: its name, and a line that says what it waits
+    /// for. The entry is removed at the host's next step.
     waits: Vec<(String, String)>,
 }
 
@@ -110,8 +110,8 @@ impl ProgressBoard {
     }
 }
 
-/// Returns the row label for a service. All stand-ins of a host share a row, however many a step
-/// has.
+/// Returns the label of a service's row. All stand-ins (containers that forward to services on
+/// other hosts) of one host share a single row.
 fn subject_of_row(service: &str) -> String {
     match service.split_once(' ') {
         Some((_, noun)) if noun.starts_with(STAND_IN) => format!("{STAND_IN}s"),
@@ -137,8 +137,8 @@ impl Row {
     fn line(&self, now: Instant, outcome: Option<Outcome>) -> String {
         let (sign, text) = match (outcome, self.running_since, &self.failure) {
             (None, Some(_), _) => (StepStatus::Running, &*self.text),
-            // Show "done": the last of several steps, such as stopping the old container, does not
-            // summarise them.
+            // Show "done" for a row with several steps. The text of its last step, such as stopping
+            // the old container, would not summarise them.
             (Some(Outcome::Success), _, _) if self.steps > 1 => (StepStatus::Done, "done"),
             (_, _, Some(failure)) => (StepStatus::Failed, &**failure),
             (Some(Outcome::Failure), Some(_), None) => (StepStatus::Failed, &*self.text),

@@ -10,8 +10,8 @@ const REMEMBERED_MAX: usize = 10_000;
 
 #[derive(Debug, Default)]
 pub(super) struct RepeatFilter {
-    /// The lines already printed. A warning is tracked per host, where the user has to act; a note
-    /// once for all hosts.
+    /// The lines already printed. Warnings are keyed by host, because the user has to act on each
+    /// host. Notes have no host, so they are printed once for the whole deploy.
     printed: BTreeSet<(Option<String>, String)>,
     /// The result of watching each service's traffic, by service.
     watches: BTreeMap<String, TrafficWatch>,
@@ -44,8 +44,9 @@ impl RepeatFilter {
         Some(idle.unwrap_or_else(|| line.to_owned()))
     }
 
-    /// Records the result of a traffic watch step. If it saw no requests, returns its line without
-    /// that remark, which `last_lines` reports later.
+    /// Records the result of a step that watched a new container's traffic. If the container saw no
+    /// requests, returns the step's line without the note saying so; `last_lines` reports that at
+    /// the end.
     fn note_watch(&mut self, host: &str, step: &StepLine<'_>) -> Option<String> {
         let reason = step
             .text

@@ -1,7 +1,8 @@
-//! Shows the [lines of a deploy](compose::output), from this host or from several. A pipe gets a
-//! line for each step, and a terminal a live `board`. The `filter` drops repeated messages.
+//! Shows the [progress lines of a deploy](compose::output), from this host or from several. A pipe
+//! gets one line per step. A terminal gets a live display (the submodule `board`). The submodule
+//! `filter` drops repeated messages.
 //!
-//! Write errors are ignored. A deploy must not stop halfway because its reader has gone.
+//! Write errors are ignored: a deploy must not stop halfway because its output was closed.
 
 mod board;
 mod filter;

@@ -1,4 +1,4 @@
-//! Sentences about the hosts and the time that a summary of traffic covers. No I/O.
+//! Notes about which hosts and what time span a traffic summary covers. No I/O.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,7 +16,8 @@ pub(crate) enum StatsKind {
     Callers,
 }
 
-/// Says that there were no calls, but only for the hosts and the time that are known.
+/// Returns the "no calls" message, qualified by the hosts and the time span that the summary
+/// covers.
 pub(crate) fn no_calls(summary: &TrafficSummary) -> String {
     let hosts = summary.hosts.iter();
     let known = Vec::from_iter(hosts.filter(|host| is_complete(host)));
@@ -72,8 +73,8 @@ fn grouped(hosts: &[TrafficHost], note: impl Fn(&TrafficHost) -> Option<String>)
     Vec::from_iter(lines.map(|(note, names)| format!("{}: {note}", abbreviated_list(names))))
 }
 
-/// Names the hosts that cover only a part of the window, each with its own time, the shortest
-/// first.
+/// Names the hosts whose statistics cover only part of the time window, each with the time that it
+/// covers, shortest first.
 fn partial_window_note(summary: &TrafficSummary) -> Option<String> {
     // An agent stores its statistics in time buckets, so it always covers slightly less than the
     // window.

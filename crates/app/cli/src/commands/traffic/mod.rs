@@ -17,13 +17,14 @@ use crate::{
     },
 };
 
-/// Timeout for traffic statistics in commands that are not about traffic. The agent waits longer
-/// for an unresponsive host, which is just when lists of hosts and services are needed most.
+/// Timeout for traffic statistics in commands that show them only as an extra. If a host is
+/// unresponsive, the agent would take longer than this, and that is when users most need their
+/// lists of hosts and services quickly.
 const QUICK_FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The traffic window within which failing calls count as a current problem.
 pub(super) const RECENT_WINDOW: &str = "1m";
-/// A shorter window that reveals an outage before it reaches 5 % of the minute's calls, since
-/// blocked clients make few calls.
+/// A shorter traffic window, which reveals an outage before the failures reach 5 % of the last
+/// minute's calls. That can take long, because blocked clients make few calls.
 const LATEST_WINDOW: &str = "10s";
 
 /// The traffic of the last minute, from which commands report the failing calls.
@@ -45,8 +46,8 @@ impl FailingTraffic {
         }
     }
 
-    /// Fetches the traffic of both windows without the short timeout, so that an unresponsive host
-    /// does not hide failures.
+    /// Fetches the traffic of the last minute and of the last 10 s. It uses the normal timeout, so
+    /// that an unresponsive host does not hide failures.
     pub(super) async fn fetch_fully(agent: &AgentClient) -> Self {
         let (minute, latest) = tokio::join!(
             agent.traffic(RECENT_WINDOW, None),
@@ -120,7 +121,7 @@ impl FailingTraffic {
         self.services.iter().any(|service| service.name == name)
     }
 
-    /// See [`down`].
+    /// Names the services that are down, by their instances or by their calls; see [`down`].
     pub(super) fn down(&self, services: &[ServiceSummary]) -> Vec<String> {
         down(services, &self.services)
     }
@@ -161,8 +162,8 @@ pub(super) fn down(services: &[ServiceSummary], calls: &[ServiceTraffic]) -> Vec
     names.into_iter().cloned().collect()
 }
 
-/// Describes the failing calls of a service, with the hosts of the failing instances if others
-/// work.
+/// Describes the failing calls of a service. If only some of its instances fail, also names their
+/// hosts.
 pub(super) fn failed_calls(service: &ServiceTraffic) -> String {
     let mut text = format!("{} of calls fail", percent(service.error_share));
     let mut hosts = Vec::new();

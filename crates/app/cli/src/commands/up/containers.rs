@@ -143,16 +143,16 @@ pub(in crate::commands) fn logs(options: &LogsOptions) -> Result<Exit, Error> {
         .map(|()| Exit::Ok)
 }
 
-/// Prints a log line, and exits if that fails: no other thread would notice that the reader has
-/// gone.
+/// Prints a log line. If that fails, exits the process, since the other threads would not notice
+/// that standard output is closed.
 fn print_log(host: &str, line: &str) {
     if let Err(error) = Output::stdout().write(&format!("{host}  {}\n", printable_log(line))) {
         std::process::exit(error.exit as i32);
     }
 }
 
-/// Runs a command in a container, passing on its input, output and exit code. Unless a login banner
-/// has to be removed, this process execs `ssh`.
+/// Runs a command in a container, passing on its input, output and exit code. This process replaces
+/// itself with `ssh`, unless it has to filter a login banner out of the output.
 pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
     let checkout = options.target.checkout()?;
     let (service, command) = options.args.split_at(1);
@@ -163,8 +163,9 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
         .transpose()?;
     let (mut hosts, completeness) = open(&checkout, &options.target, service)?;
     hosts.close();
-    // By default, skip containers away from their home: a host that has come back may run an
-    // outdated copy, whatever this checkout's file says.
+    // By default, skip a stateful container that is not on its home (the host that holds the
+    // current data). A host that has come back may run an outdated copy, whatever the local
+    // `sidecar.yaml` says.
     let is_meant = |(host, container): &(&Host, &Container)| {
         container.service == service[0]
             && container.is_running

@@ -9,8 +9,8 @@ use multi_host::plan::{
 };
 use problem::{Error, Exit, shell_quote};
 
-/// Adds the next command to run to the error of an unhealthy new version. Other errors have their
-/// own advice.
+/// If the deploy failed because the new version is unhealthy, adds the next command to run to the
+/// error. Other errors already have advice.
 pub(super) fn with_next_step(
     mut error: Error,
     hosts: &[Host],
@@ -49,7 +49,8 @@ fn next_step(old_commit: Option<&str>, rollback: &Rollback, has_older_jobs: bool
         |old| format!("the previously deployed commit {old}"),
     );
     match old_commit {
-        // The rollback command sets the old image, so it would not deploy a fix.
+        // This rollback command pins the old image, so repeating it would not deploy a fixed
+        // version.
         _ if rollback.command.is_some() => format!(
             "{repair} and deploy again; or, to roll back{note}, check out {version}, and then run"
         ),
