@@ -1,5 +1,5 @@
-//! The part of the data rule that needs the new images, and so runs after the build: an image may
-//! set another `PGDATA`.
+//! The data-loss check that needs the new images, and so runs after the build. A new image may
+//! point a variable such as `PGDATA` away from the existing data.
 
 use std::path::Path;
 
@@ -124,8 +124,9 @@ async fn check(docker: &DockerClient, plan: &Plan<'_>, name: &str) -> Option<Fai
     None
 }
 
-/// Warns if a service has data, but none of its variables leads to it. Their earlier values are
-/// unknown if plain Compose or version 0.7.0 has removed the container.
+/// Warns if a service has data, but none of its path variables (such as `PGDATA`) points to it. The
+/// variables cannot be compared with their earlier values if plain Compose or version 0.7.0 removed
+/// the old container.
 async fn unverified_path(
     docker: &DockerClient,
     plan: &Plan<'_>,

@@ -1,13 +1,16 @@
-//! Runs one host's part of a Compose project. An override file makes Compose start some services
-//! here, and stand-ins for the others.
+//! Runs one host's part of a Compose project. A generated override file makes Compose start some
+//! services on this host, and a *stand-in* container for each service that runs elsewhere.
 //!
-//! `preparation` collects facts from Compose (`compose_cli`) and Docker (`engine`); their types are
-//! in `project`. The decisions do no I/O: `plan` gives each service its role, `preflight` rejects
-//! plans that cannot work or would lose `data`, and `override_file` renders the result. `deploy`
-//! applies that file without downtime.
+//! The main modules are:
+//! - `preparation`: collects facts from Compose (`compose_cli`) and Docker (`engine`), using the
+//!   types in `project`.
+//! - `plan`: decides each service's role on this host.
+//! - `preflight`: rejects plans that cannot work or would lose data (see `data`).
+//! - `override_file`: renders the plan as the override file.
+//! - `deploy`: applies that file without downtime.
 //!
-//! The crate `fleet` also uses `files`, `options`, `output` and `rules` on a laptop, so only these
-//! are built for macOS.
+//! `plan`, `preflight` and `override_file` do no I/O. The `multi_host` crate also uses the modules
+//! `files`, `options`, `output` and `rules` on a laptop, so only these are built for macOS.
 
 pub mod files;
 pub mod options;

@@ -170,7 +170,8 @@ pub fn for_up(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpNotes {
         if changes_data_source(plan, name) {
             warnings.extend(note);
         } else if drawback.is_some() {
-            // Without a drawback, the user has changed the service, and expects a new container.
+            // Only mention a recreation that sidecar causes. Otherwise the user has changed the
+            // service, and expects a new container.
             routine.extend(note);
         }
     }
@@ -365,7 +366,8 @@ fn notes_on_profiles(plan: &Plan<'_>) -> Vec<String> {
         ))
     };
     let mut notes = Vec::from_iter(plan.names().filter_map(|name| note(name)));
-    // A tool may really be a server, which only its image would show.
+    // A service classified as a one-off tool may really be a server, which only its image would
+    // show.
     if !plan.tools.is_empty() {
         notes.push(format!(
             "These services start only with `docker compose run`: {}. If one should keep running, \
@@ -413,7 +415,8 @@ fn notes_on_homes(plan: &Plan<'_>) -> Vec<Note> {
     }
     let mut services = plan.project.services.values();
     let has_data = services.any(|service| service.is_stateful());
-    // When a home moves, the report of the move already names the older agents.
+    // When a service's data moves to this host, the report of that move already names the older
+    // agents.
     if let Some(older) = &cluster.older_agents
         && has_data
         && new_homes(plan).is_empty()
@@ -498,8 +501,8 @@ pub fn deploy_warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem>
     warnings
 }
 
-/// Explains the drawbacks of `SidecarDirect` when the label first applies. There are none on a
-/// guest.
+/// Explains the drawbacks of the label `SidecarDirect` when it first applies. It has none on a
+/// guest (a machine that uses the cluster without being a member).
 fn note_on_direct(plan: &Plan<'_>, name: &str) -> Option<String> {
     (plan.is_direct(name) && !plan.was_direct(name) && !plan.cluster.is_guest).then(|| {
         format!(

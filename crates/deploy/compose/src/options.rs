@@ -32,8 +32,8 @@ pub struct Stage {
     pub services: Vec<String>,
     /// The services whose data moves in this run.
     pub moving: Vec<String>,
-    /// The moving services that have yet to arrive on this host. Their stand-ins start while they
-    /// still run elsewhere.
+    /// The services that are moving to this host but have not arrived yet. Their stand-ins start
+    /// here while the services still run on their old host.
     pub arriving: Vec<String>,
     #[serde(rename = "stage")]
     pub kind: StageKind,
@@ -43,7 +43,8 @@ pub struct Stage {
     /// The IDs of containers that restart with a dependency or because of `--recreate`. A single
     /// stage cannot determine these itself.
     pub restarted: Vec<String>,
-    /// The services that the user already knows will stop before their replacement starts.
+    /// The services for which the user was already told that the old container stops before the new
+    /// one starts.
     pub announced_stops: Vec<String>,
     /// Whether the run includes every host in sidecar.yaml.
     pub covers_all_hosts: bool,

@@ -73,7 +73,8 @@ fn check_agent(plan: &Plan<'_>) -> Option<FailedCheck> {
                  join` on the others",
             );
         let check = FailedCheck::new(CheckCode::NoGossipKey, NO_SUBJECTS, problem);
-        // `sidecar up` gives the hosts a key before its first stage.
+        // During `sidecar up` this is no error, because it gives the hosts a cluster key before its
+        // first stage.
         return plan.stage.is_none().then_some(check);
     }
     (!status.ready).then(|| {
@@ -196,7 +197,8 @@ fn check_colocation(plan: &Plan<'_>) -> Vec<FailedCheck> {
         let mut names = sides.map(format_list);
         names.sort();
         let [one, other] = names;
-        // A `thing` in backquotes is a Compose key rather than a mount, so the hint does not apply.
+        // A `thing` in backquotes is a Compose key such as `network_mode`, not a mount, so the hint
+        // about mounts does not apply.
         let other_way = if thing.starts_with('`') {
             String::new()
         } else {

@@ -41,8 +41,8 @@ use crate::{
 #[allow(async_fn_in_trait, reason = "a command runs in one task")]
 pub trait Cluster {
     async fn engine(&self) -> Result<EngineIdentity, Error>;
-    /// Fetches the cluster's state. With `probes_homes`, the agent also checks which homes still
-    /// respond.
+    /// Fetches the cluster's state. With `probes_homes`, the agent also checks whether the hosts
+    /// that hold the services' data still respond.
     async fn facts(&self, probes_homes: bool) -> Result<(ClusterFacts, StandInDirectory), Error>;
     async fn inventories(&self, project: &str) -> Result<Inventories, Error>;
     async fn choose_home(
@@ -236,7 +236,8 @@ impl PlanInputs {
         let last = previous.as_ref();
         let services = invocation.selected_services(project, last, console)?;
         let http = invocation.http(project, last)?;
-        // The meaning of `--force` depends on whether the home still works.
+        // The effect of `--force` depends on whether the host with a service's data still responds,
+        // so probe those hosts.
         let (mut cluster, directory) = agent.facts(invocation.options.force).await?;
         let (containers, store) = engine?;
         // A Docker socket proxy may reject this request.
@@ -298,9 +299,10 @@ impl PlanInputs {
         let (mut plan, mut review) = self.review(invocation)?;
         let (options, console) = (&invocation.options, self.console);
         if plan.stage.is_some() {
-            // `sidecar up` has checked the final placement, and has printed the warnings. Services
-            // that share files may be apart between two stages, so such a check is only recorded if
-            // the user has overridden it.
+            // `sidecar up` has already checked the final placement and printed the warnings.
+            // Between two stages, services that share files may be on different hosts for a while.
+            // So keep such a failed check only if the user has overridden it, in order to record
+            // that.
             review.failed_checks.retain(|FailedCheck { id, .. }| {
                 id.code != CheckCode::Separation
                     || options.force
@@ -385,7 +387,7 @@ impl PlanInputs {
         if text == kept {
             return Ok(checked);
         }
-        // Both drafts have the same path.
+        // Delete the first draft file now, because the second one is written to the same path.
         drop(checked);
         self.checked_draft(&text).await
     }
@@ -420,16 +422,16 @@ impl PlanInputs {
             && !has_copies
     }
 
-    /// Records the plan in the cluster, the override file and Docker. Returns the homes that moved
-    /// to this host.
+    /// Records the plan in the cluster, the override file and Docker. Returns the services whose
+    /// home (the host recorded as holding their data) is now this host.
     pub async fn commit(
         &self,
         plan: &Plan<'_>,
         draft: Draft,
         agent: &impl Cluster,
     ) -> Result<Vec<HomeChange>, Error> {
-        // Move the homes before writing the file: once the service is in it, a retry would no
-        // longer move its home.
+        // Record the new data homes before writing the override file. Once the file lists a
+        // service, a retry would count as a repeated deploy, and those never move a home.
         let mut moved = Vec::new();
         for (name, reason) in new_homes(plan) {
             let (service, host) = (plan.project.qualified_name(name), &self.cluster.hostname);
@@ -448,7 +450,7 @@ impl PlanInputs {
             let what = format!("cannot restore the restart policy of {}", container.name);
             self.console.warn_if_failed(restored.context(what));
         }
-        // A build may have added to the store since the facts were gathered.
+        // Reopen the store, because a build may have updated it since the facts were gathered.
         let store = PlacementStore::open(&self.source.docker, &plan.project.name).await;
         let save = async { store?.save(plan, &self.source.files.user_files[0]).await };
         self.console.warn_if_failed(save.await);

@@ -131,7 +131,8 @@ impl ComposeFiles {
         }
     }
 
-    /// The directory of the first file, as Compose spells it: from `PWD`, with its symbolic links.
+    /// Returns the absolute directory of the first Compose file. Like Compose, this uses `PWD` and
+    /// does not resolve symlinks.
     pub fn absolute_directory(&self) -> PathBuf {
         let current = env::current_dir().unwrap_or_default();
         let of_shell = env::var_os("PWD").map(PathBuf::from).filter(|path| {
@@ -204,8 +205,8 @@ impl ComposeFiles {
             || (Self::is_default_name(&target.path) && self.has_only_main_file())
     }
 
-    /// Returns a warning if Compose finds the file of another project in place of this one, as
-    /// after a change of the name.
+    /// Returns a warning if Compose would read another project's override file instead of `target`,
+    /// as happens after the project is renamed.
     pub fn shadowed_override_warning(&self, target: &OverrideFile) -> Option<Problem> {
         if self.selection != FileSelection::DefaultNames || Self::is_default_name(&target.path) {
             return None;
@@ -285,7 +286,7 @@ fn is_sidecar_override(path: &Path) -> bool {
     placement_in(path).is_some() || (name.starts_with(ALTERNATE_OVERRIDE_PREFIX) && !path.exists())
 }
 
-/// Searches the working directory, and then those above it.
+/// Searches the working directory and then its parents for Compose files with default names.
 fn by_default_names() -> Option<Vec<PathBuf>> {
     let current = env::current_dir().ok()?;
     let mut directories = [Path::new("")]

@@ -37,7 +37,7 @@ const COMPOSE_MIN: [u32; 3] = [2, 24, 4];
 /// First version that leaves `depends_on` out of the hash of a service.
 const HASH_WITHOUT_DEPENDENCIES: [u32; 3] = [2, 29, 3];
 
-/// Compose, with the user's flags.
+/// Runs the Compose CLI with the flags that the user passed to sidecar.
 #[derive(Debug)]
 pub struct Compose {
     line: CommandLine,
@@ -46,12 +46,13 @@ pub struct Compose {
     /// Fingerprints of the Compose binaries, or `None` if their location is unknown.
     installation: Option<Vec<String>>,
     /// Fingerprints of all files from which Compose reads the project. Only `sidecar up` knows
-    /// these, so other commands do not cache such queries.
+    /// these files, so other commands do not cache Compose output that depends on them.
     pub(crate) inputs: Option<Vec<String>>,
     /// The `--profile` flags of the commands that the user is advised to run.
     pub profiles: BTreeSet<String>,
-    /// Whether `--no-deps` gives a container another hash than a plain `up` expects. Such a version
-    /// also recreates all dependents of a recreated service.
+    /// Whether this Compose version includes `depends_on` in the config hash. A container started
+    /// with `--no-deps` then has a hash that a plain `up` does not expect. Such a version also
+    /// recreates all dependents of a recreated service.
     pub hashes_dependencies: bool,
 }
 
@@ -118,8 +119,8 @@ impl Compose {
         Ok(project)
     }
 
-    /// Returns the variables that Compose has for a project in this directory. Only the `wanted`
-    /// ones are certain to be right.
+    /// Returns the variables that Compose would use for a project in `directory`. Only the values
+    /// of the `wanted` variables are guaranteed to be correct.
     pub async fn variables(&self, directory: &Path, wanted: &[&str]) -> Variables {
         let mut variables = Variables {
             env_files: self.env_files.clone(),
@@ -167,8 +168,9 @@ impl Compose {
         if let Ok(listed) = self.output(question, &line, &[]).await {
             active.extend(listed.lines().map(str::to_owned));
         } else {
-            // A service requires one of an inactive profile, which only the override file makes
-            // valid.
+            // Compose rejected the project: a service depends on one in an inactive profile, which
+            // is valid only with the override file. Read the active profiles from the variable
+            // instead.
             const NAME: &str = "COMPOSE_PROFILES";
             let variables = self.variables(&files.directory, &[NAME]).await;
             let listed = variables.get(NAME).unwrap_or_default();

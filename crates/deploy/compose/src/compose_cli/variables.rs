@@ -12,8 +12,8 @@ use crate::files::{Environment, names::env_file_value};
 
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// Follows the name in Compose's warning of an unset variable. That "name" may be the part of a
-/// password after a `$`, so the warning is never passed on.
+/// The text after the variable name in Compose's warning about an unset variable. That warning is
+/// never shown to the user, because the "name" may be the part of a password after a `$`.
 pub(crate) const UNSET_WARNING: &str = " variable is not set";
 
 /// Looks up Compose variables, which may come from the environment or from files, and may refer to

@@ -1,5 +1,5 @@
-//! Warnings for cases where the data rule lacks the evidence to decide. For example, after `down`,
-//! Docker no longer knows when a service last ran.
+//! Warnings for cases where there is too little evidence to tell whether a deploy would lose data.
+//! For example, after `docker compose down`, Docker no longer knows when a service last ran.
 
 use problem::Problem;
 use routes::DATA_COMPONENT;

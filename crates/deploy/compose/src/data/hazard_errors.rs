@@ -90,7 +90,7 @@ fn describe_defect(gap: CopyDefect) -> &'static str {
     }
 }
 
-/// The command that makes this host the home.
+/// Returns the command that makes this host the service's home (the host that holds its data).
 fn home_command(plan: &Plan<'_>, name: &str) -> String {
     let (service, own) = (plan.project.qualified_name(name), &plan.cluster.hostname);
     let flag = if was_home(plan, name) { "" } else { " --force" };

@@ -1,9 +1,10 @@
 //! Finds risks of data loss by comparing where a service's data is now with where the plan puts it.
 //!
-//! Traffic can move in three directions: from another host to this one, between two mount sources
-//! on this host, and away from this host. In the first two cases, [`copy_defect`] checks the
-//! destination. In the third, the other host has already checked it, and the service's home records
-//! the result.
+//! A plan can move a service in three ways:
+//! - From another host to this one. [`copy_defect`] checks that the data was copied here.
+//! - Between two mount sources on this host. [`copy_defect`] checks the new source.
+//! - Away from this host. The receiving host checks its own copy, and then becomes the service's
+//!   home (the host recorded as holding its data).
 
 use std::{
     path::{Path, PathBuf},
@@ -43,7 +44,7 @@ pub(crate) enum CopyDefect {
     Older,
 }
 
-/// A violation of the data rule: a way in which the plan could lose or split a service's data.
+/// A way in which the plan could lose a service's data, or split it into diverging copies.
 #[derive(Debug)]
 pub(crate) enum Hazard<'a> {
     /// The service moves to this host without its data. `mount` is the mount that lacks the data,
@@ -181,8 +182,8 @@ fn arrival_hazard<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<H
         .data_mounts()
         .filter(|mount| gap_of(mount).is_none());
     let copied = copies.map(|mount| project.contents(mount).files).max();
-    // The original host's mounts cannot be inspected. So if one mount holds a copy, assume that the
-    // others hold configuration or were empty there too.
+    // The mounts on the old host cannot be inspected from here. If one mount here holds copied
+    // data, assume that the other mounts hold configuration or were empty on the old host too.
     let is_excused = |mount: &ServiceMount| match project.contents(mount).files {
         _ if mount.role == MountRole::Logs => copied.is_some(),
         FileState::Missing => mount.is_anonymous() && copied == Some(FileState::Data),
@@ -250,7 +251,8 @@ fn redirection_hazard<'a>(plan: &Plan<'a>, container: &LocalContainer) -> Option
     let (project, service) = (plan.project, &plan.project.services[&container.service]);
     for record in &container.records {
         let files = project.scan.contents_of(Some(&record.source)).files;
-        // The link's old target cannot be scanned, so the name alone tells logs from data.
+        // The symlink's old target cannot be scanned, so only the directory name can show whether
+        // it held logs or data.
         let relinked = relinked_mount(plan, container, record);
         if let Some(mount) = relinked.filter(|mount| !is_named_for_logs(mount.source.as_ref())) {
             return Some(Hazard::Redirection {

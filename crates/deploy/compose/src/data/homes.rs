@@ -1,8 +1,10 @@
-//! Decides how a plan changes the homes of stateful services. Does no I/O.
+//! Decides how a plan changes the *home* of a stateful service: the host recorded as holding its
+//! data. Does no I/O.
 //!
 //! The agents record the home when a service first starts. A command moves a home only when the
-//! user adds the service to this host. Repeating a placement never does, even with `--force`: the
-//! deploy script of a host that comes back must not take the traffic back.
+//! user adds the service to this host. Deploying the same services again never moves it, even with
+//! `--force`. Otherwise the deploy script of a host that returns from an outage would take the
+//! traffic back.
 
 use catalog::HomeReason;
 
@@ -33,7 +35,8 @@ pub fn has_handed_over(plan: &Plan<'_>, name: &str, container: Option<&LocalCont
     }
 }
 
-/// Whether the previous placement has the service on this host, although its home has since moved.
+/// Whether the previous run placed the service on this host, although another host has since become
+/// its home (the holder of its current data).
 pub fn has_outdated_copy(plan: &Plan<'_>, name: &str) -> bool {
     plan.previous.services.contains(name)
         && !plan.previous.copies.contains(name)
@@ -52,9 +55,9 @@ pub(crate) fn has_working_copy(plan: &Plan<'_>, name: &str) -> bool {
         .any(|copy| !copy.is_gone() && !copy.is_unhealthy() && !silent.contains(&copy.hostname))
 }
 
-/// Records the services that the user forced to run alongside a working instance on another host.
-/// Traffic is balanced over both. A service stops being a forced copy when this host becomes its
-/// home; otherwise it would keep its traffic after a later move.
+/// Records *forced copies*: stateful services that the user forced to run here while another host
+/// also runs them. Traffic is balanced over both hosts. The mark is cleared when this host becomes
+/// the service's home, or this copy would still get traffic after the data moves elsewhere.
 pub fn accept_copies(plan: &mut Plan<'_>) {
     let is_copy = |name: &&str| match plan.home(name) {
         Some(home) if home.host == plan.cluster.hostname => false,

@@ -196,8 +196,8 @@ pub fn record_mounts(plan: &mut Plan<'_>) {
     let (project, mut records) = (plan.project, plan.records.clone());
     records.retain(|record| !record.source.is_anonymous());
     for record in &mut records {
-        // Keep the records of a removed service current until its home is forgotten, in case it
-        // returns under a new name.
+        // Keep the mount records of a removed service until the cluster forgets which host holds
+        // its data, in case the service returns under a new name.
         let is_waiting = !project.services.contains_key(&record.service)
             && plan.recorded_home(&record.service) == Some(&plan.cluster.hostname)
             && !project
@@ -230,8 +230,8 @@ pub fn record_mounts(plan: &mut Plan<'_>) {
     plan.placement.saved_containers = saved;
 }
 
-/// Whether the data rule applies to a service. Jobs and tools are exempt, because they have no
-/// clients.
+/// Whether the data-loss checks apply to a service. Jobs and one-off tools are exempt, because they
+/// have no clients.
 pub fn may_have_data(plan: &Plan<'_>, name: &str) -> bool {
     plan.project.services[name].data_label() != Some(false)
         && !plan.project.is_job(name)

@@ -1,7 +1,12 @@
-//! Collects this host's input to the [data rule](crate::rules::data). Does no I/O.
+//! Collects the facts about this host that the [data rule](crate::rules::data) needs to prevent
+//! data loss. Does no I/O.
 //!
-//! `local` and `remote` locate a service's data. `hazards` compares that with the plan, and
-//! `hazard_errors` has the error messages. `data_warnings` warns when evidence is missing.
+//! The modules are:
+//! - `local` and `remote`: locate a service's data on this host and on other hosts.
+//! - `hazards`: finds where the plan would lose that data.
+//! - `hazard_errors`: builds the error messages for those cases.
+//! - `data_warnings`: warns when evidence is missing.
+//!
 //! `tests/data_model.rs` tests all of this against a model that knows where the newest data is.
 
 pub mod data_warnings;

@@ -13,8 +13,8 @@ use crate::plan::Plan;
 pub(crate) struct RemoteData {
     /// The hosts with the data. There is more than one only after a forced copy.
     pub(super) hosts: BTreeSet<String>,
-    /// What is known about the service there. On a dead host it counts as running, because nobody
-    /// stopped it to copy the data.
+    /// The state of the service on the remote host. If that host is dead, the service counts as
+    /// running, because nobody stopped it to copy the data.
     pub(super) service: DataService,
 }
 
@@ -50,8 +50,9 @@ fn host_without_instance<'a>(plan: &'a Plan<'_>, name: &str) -> Option<&'a str> 
     if let Some(home) = earlier_name.and_then(|record| plan.recorded_home(&record.service)) {
         return (home != own).then_some(home);
     }
-    // A recorded home makes the data on other hosts outdated. This host has not run the service
-    // recently, so it counts as the home only if a user chose it.
+    // Once a home (the host with the current data) is recorded, data on other hosts is outdated.
+    // This host has not run the service recently, so a record that names it counts only if a user
+    // chose it.
     let is_named = plan
         .home(name)
         .is_some_and(|home| home.reason.is_explicit());

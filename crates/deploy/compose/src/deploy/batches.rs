@@ -65,8 +65,9 @@ pub(super) fn order_steps<'a>(
                             open.remove(other);
                         }
                     }
-                    // Check only the callees now. Other services are checked at the end, because
-                    // their health may depend on a later step.
+                    // Check now only the started services that this step's services call. The
+                    // others are checked at the end, because their health may depend on a later
+                    // step.
                     let is_new_callee = |other: &mut &str| {
                         is_started(&steps, other)
                             && together
@@ -78,7 +79,8 @@ pub(super) fn order_steps<'a>(
                         .iter()
                         .flat_map(|one| backup_services(release, changes, one))
                     {
-                        // During `sidecar up`, an earlier stage may have started the backup.
+                        // During `sidecar up`, an earlier stage may have started the backup
+                        // (failover) service.
                         let is_up = is_started(&steps, backup)
                             || release.containers(backup).any(LocalContainer::is_up);
                         let is_starting = is_up && is_recovering(release, changes, backup);
@@ -141,8 +143,8 @@ fn can_run_in_parallel(
     has_room && !is_related && !stops_backup && !must_keep_address && !changes.creates_network
 }
 
-/// The services that may have to take over during a replacement. `--parallel` above 1 overrides
-/// this guess.
+/// Guesses which services take over the traffic while `replacement` runs, as `green` does for
+/// `blue`. `--parallel` above 1 overrides this guess.
 fn backup_services<'a>(
     release: &Release<'a>,
     changes: &Changes,
@@ -252,8 +254,8 @@ fn next_services<'a>(
             names.iter().any(is_callee),
             awaits_backup,
             work.action != Action::Start,
-            // Replace the project's entry point last: the services that it calls are listed in a
-            // config file that is not visible here.
+            // Replace the project's entry point (a service with a fixed host port) last. It may
+            // call any other service, but its config file with that list is not visible here.
             release.service(name).has_fixed_port(),
         ]
     };

@@ -1,8 +1,9 @@
-//! Keeps the stored variables out of images that `sidecar deploy` builds in a directory uploaded by
-//! `sidecar up`, where `COPY .` would include `.sidecar-up`.
+//! Keeps secrets out of images that `sidecar deploy` builds in a directory uploaded by `sidecar
+//! up`. That directory stores the forwarded variables in `.sidecar-up`, which `COPY .` would
+//! include.
 //!
-//! The user's `.dockerignore` stays as it is. Each affected build gets a temporary copy of its
-//! Dockerfile instead, with a `.dockerignore` of its own, which BuildKit prefers.
+//! The user's `.dockerignore` is not modified. Instead, each affected build uses a temporary copy
+//! of its Dockerfile with its own `.dockerignore`, which takes precedence in BuildKit.
 
 use std::{
     env, fs, io,

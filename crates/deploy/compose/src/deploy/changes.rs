@@ -23,7 +23,7 @@ pub struct Changes {
     pub(crate) record: ReleaseRecord,
     /// The services left unfinished by an earlier run that this run has resumed so far.
     pub(crate) resumed: BTreeSet<String>,
-    /// The snapshots that an earlier run has left.
+    /// The snapshots of old containers that an earlier run left for a rollback.
     pub(crate) snapshots: Vec<Snapshot>,
     /// The listening TCP sockets of the containers whose processes are visible, by their IDs.
     pub(crate) listeners: HashMap<String, Vec<SocketAddr>>,
@@ -45,7 +45,8 @@ pub(crate) struct MemoryUsage {
     pub(crate) used: HashMap<String, u64>,
 }
 
-/// A network in which a service has neighbours.
+/// A Docker network that a service shares with *neighbours*: containers that connect to it directly
+/// and may cache its IP address.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SharedNetwork {
     pub(crate) service: String,
@@ -60,7 +61,8 @@ pub(crate) struct SharedNetwork {
     pub(crate) addresses: Vec<IpAddr>,
     /// Whether the service has been down, in which case neighbours may have cached other addresses.
     pub(crate) was_down: bool,
-    /// The IDs of the forwarders that earlier deploys have left for the service.
+    /// The IDs of the forwarder containers from earlier deploys. Each forwards a temporary IP
+    /// address to the service.
     pub(crate) forwarders: Vec<String>,
     /// The addresses of these forwarders, and of the temporary containers of this deploy.
     pub(crate) temporary_addresses: BTreeSet<IpAddr>,
@@ -76,7 +78,8 @@ impl SharedNetwork {
 }
 
 impl Changes {
-    /// Whether an earlier run has left a record or a snapshot that the last stage would clear.
+    /// Whether an earlier run left unfinished state in the release record, or a container snapshot.
+    /// The last stage of a deploy clears both.
     pub fn has_leftovers(&self) -> bool {
         !(self.record.unfinished.is_empty()
             && self.record.pending_addresses.is_empty()
@@ -93,7 +96,7 @@ impl Changes {
         self.networks_of(service).next().is_some()
     }
 
-    /// The addresses of a service that its neighbours may have cached.
+    /// Returns the IP addresses of a service that containers calling it directly may have cached.
     pub(crate) fn cached_addresses(&self, service: &str) -> Vec<IpAddr> {
         self.networks_of(service)
             .flat_map(|network| network.addresses.clone())

@@ -161,7 +161,8 @@ pub(crate) fn parse(report: &str, containers: &[&LocalContainer]) -> Result<Chan
             _ => {}
         }
     }
-    // Compose is silent on a current container that does not run, such as one between two restarts.
+    // Compose prints nothing about an up-to-date container that is not running, such as one between
+    // two restarts.
     let is_steady = |container: &&&LocalContainer| {
         container.status == ContainerState::Running && container.restarts == 0
     };

@@ -58,7 +58,8 @@ pub trait Engine {
         returned: &mut BTreeMap<String, String>,
     ) -> Result<String, Error>;
     async fn delete_snapshot(&self, snapshot: &Snapshot) -> Result<(), Error>;
-    /// Starts a placeholder in a network, and returns it with its addresses.
+    /// Starts a placeholder container, which only reserves IP addresses in `network`. Returns it
+    /// with those addresses.
     async fn start_placeholder(
         &self,
         network: &str,

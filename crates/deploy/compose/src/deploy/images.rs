@@ -122,8 +122,9 @@ impl ImageProvider<'_> {
         engine.store_record(&record).await
     }
 
-    /// Whether an image came from a registry. The containerd store gives built images a digest too,
-    /// so there Compose's project label decides.
+    /// Whether an image came from a registry. Normally only pulled images have a digest. The
+    /// containerd store gives built images one too, so with that store Compose's project label
+    /// identifies them.
     async fn was_pulled(&self, image: &Image) -> bool {
         let has_digest = image.repo_digests.iter().flatten().next().is_some();
         let has_classic_store = async || {
@@ -208,7 +209,8 @@ impl ImageProvider<'_> {
         if services.is_empty() {
             return Ok(());
         }
-        // `sidecar up` has warned already, with the names that are safe to print.
+        // `sidecar up` has already warned about unset variables, naming only those that are safe to
+        // print.
         if self.release.plan.stage.is_none() && !self.release.project.unset_variables.is_empty() {
             let warning =
                 Problem::warning("variables", "the project uses a variable that is not set");

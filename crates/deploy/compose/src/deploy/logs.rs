@@ -22,8 +22,9 @@ pub async fn last_lines(docker: &DockerClient, id: &str) -> Vec<String> {
     log.unwrap_or_default().lines().map(str::to_owned).collect()
 }
 
-/// The texts to mask: forwarded variables, Compose secrets, passwords in URLs, and the variables
-/// that are named like secrets. A log has lines, so each line of a value counts by itself.
+/// Returns the strings to mask in logs: forwarded variables, Compose secrets, passwords in URLs,
+/// and variables that are named like secrets. Logs are masked line by line, so a multi-line value
+/// is split into its lines.
 pub fn secrets(project: &Project) -> Vec<String> {
     let mut values = project.confidential_values.clone();
     // An image tag is not secret, and shows which version failed.

@@ -1,13 +1,16 @@
 //! The logic of `sidecar deploy`, without its flags and output.
 //!
-//! `images` builds and pulls. `inspect` collects the `changes` from a Compose dry run (`dry_run`)
-//! and from the containers' `memory` and `neighbours`. `steps` and `batches` turn those into a
-//! plan. `rollout` executes it through the traits in `effects`, and checks a new container against
-//! the `ports` of its predecessor.
+//! A deploy passes through these modules:
+//! - `images` builds and pulls the images.
+//! - `inspect` finds out what has to change. It uses a Compose dry run (`dry_run`), the containers'
+//!   memory use (`memory`), and the containers that call them directly (`neighbours`).
+//! - `steps` and `batches` turn those changes into an ordered list of steps.
+//! - `rollout` executes the steps through the traits in `effects`. `ports` decides which ports a
+//!   new container must listen on.
 //!
-//! Each run derives its steps from the existing containers. The rollback state is stored in Docker,
-//! as a `record` and `snapshots`, so the next run can repair a killed one. Drains, holds and locks
-//! expire on their own.
+//! Each run derives its steps from the existing containers. The state for a rollback is stored in
+//! Docker (modules `record` and `snapshots`), so the next run can repair one that was killed.
+//! Drains, traffic holds and locks expire on their own.
 
 mod batches;
 mod build_context;

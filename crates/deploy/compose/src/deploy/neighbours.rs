@@ -1,6 +1,9 @@
-//! Finds a service's *neighbours*: containers that share a network with it and call it without a
-//! stand-in. These are containers outside the project and, with the label `SidecarDirect`, also
-//! those inside. All callers of a stand-in are its neighbours.
+//! Finds a service's *neighbours*: containers that share a network with it and call it directly,
+//! not through a stand-in. They may cache its IP address.
+//!
+//! Containers outside the project can always be neighbours. Containers inside the project are
+//! neighbours only if the service has the label `SidecarDirect`. For a stand-in, all its callers
+//! are neighbours.
 
 use std::net::IpAddr;
 
@@ -115,7 +118,8 @@ fn are_addresses_certain(release: &Release<'_>, record: &ReleaseRecord, service:
 fn has_been_down(release: &Release<'_>, record: &ReleaseRecord, service: &str) -> bool {
     let mut containers = release.containers(service).peekable();
     if let Some(pending) = record.pending_addresses.get(service) {
-        // A neighbour that restarted after the unfinished run has cached a temporary address.
+        // A container that restarted after the unfinished deploy may have cached the IP address of
+        // a temporary container.
         let is_held = |address| {
             containers
                 .clone()

@@ -1,8 +1,8 @@
 //! Decides which TCP ports a new container without a health check must listen on. Does no I/O.
 //!
-//! A declared port alone proves little: workers inherit `EXPOSE`, and Compose files keep unused
-//! ports. Neither does an open socket, which may be a debugger's. So a port is required if the
-//! predecessor listened on it, and it is declared or received calls.
+//! A port is required if the old container listened on it, and the port is either declared or has
+//! received calls. Being declared is not enough, because workers inherit `EXPOSE` and Compose files
+//! keep unused ports. An open socket is not enough either, because it may be a debugger's.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -58,8 +58,8 @@ impl PortUse {
         let kept = &self.open - &dropped;
         let added = &(&(declared - &self.declared) | &(&exposed - &self.exposed)) - &self.open;
         let used = &kept & &(&exposed | &self.called);
-        // A newly declared port may replace one that was never declared, and whose removal the
-        // Compose file therefore cannot show.
+        // A newly declared port may replace an undeclared one, whose removal the Compose file
+        // cannot show. So if ports were added, only declared ports are strictly required.
         let all = if added.is_empty() {
             used.clone()
         } else {

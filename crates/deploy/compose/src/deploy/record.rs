@@ -24,8 +24,8 @@ pub struct ReleaseRecord {
     /// The last IP addresses of each service. Docker forgets them when a container stops.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) addresses: BTreeMap<String, Vec<IpAddr>>,
-    /// The old addresses of a service until its replacement via temporary containers is complete or
-    /// rolled back.
+    /// The IP addresses of a service's old containers. They are kept while temporary containers
+    /// serve, until the replacement is complete or rolled back.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) pending_addresses: BTreeMap<String, Vec<IpAddr>>,
     /// The names of the containers that had the `pending_addresses`. Only valid while those are
@@ -44,8 +44,8 @@ pub struct ReleaseRecord {
 }
 
 impl ReleaseRecord {
-    /// Reads the stored record, or rebuilds it from snapshots. Only snapshots exist after version
-    /// 0.5.0 or a volume prune.
+    /// Reads the stored record, or rebuilds it from container snapshots. There is no stored record
+    /// if version 0.5.0 deployed last, or if the volume that held it was pruned.
     pub(crate) fn read(body: Option<&PlacementBody>, snapshots: &[Snapshot]) -> Self {
         if let Some(record) =
             body.and_then(|body| sys::json::decode(&body.releases.to_string()).ok())

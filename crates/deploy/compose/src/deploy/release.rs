@@ -28,7 +28,7 @@ pub struct Release<'a> {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step<'a> {
-    /// Starts containers that replace none that serves.
+    /// Starts containers for services that have no serving container to replace.
     Start(Vec<&'a str>),
     /// Waits until services are healthy.
     Check(Vec<&'a str>),
@@ -69,9 +69,9 @@ pub struct Replacement<'a> {
 pub enum Strategy {
     /// The new containers start beside the old ones.
     StartFirst,
-    /// Temporary containers start beside the old ones, and serve until permanent ones have the old
-    /// addresses. So callers that resolve the name each time see no outage, and those that cache an
-    /// address recover.
+    /// Temporary containers start beside the old ones. They serve until the permanent containers
+    /// have taken over the old IP addresses. Callers that resolve the name each time see no outage,
+    /// and callers that cached an old address can connect again afterwards.
     ViaTemporary,
     /// The old containers stop before the new ones start, for this reason.
     StopFirst(&'static str),
@@ -141,7 +141,7 @@ impl<'a> Release<'a> {
         self.plan.project.is_job(name)
     }
 
-    /// The service that waits for the lock of a job.
+    /// Returns the name of the helper service that acquires a job's lock before the job starts.
     pub fn lock_of(&self, job: &str) -> Option<String> {
         self.plan.takes_lock(job).then(|| self.plan.lock_name(job))
     }
@@ -194,7 +194,7 @@ impl<'a> Release<'a> {
         subject(&local, services.len() - local.len())
     }
 
-    /// The services that stop first in these steps.
+    /// Returns the services whose old containers stop before the new ones start in these steps.
     pub fn stop_first_services(&self, steps: &[Step<'_>]) -> Vec<StopFirst> {
         let replacements = steps.iter().flat_map(|step| match step {
             Step::Replace(together) => &together[..],

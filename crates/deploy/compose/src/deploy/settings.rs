@@ -37,7 +37,7 @@ impl ComposeService {
         period.and_then(parse_duration).unwrap_or(GRACE_PERIOD)
     }
 
-    /// The dependencies that have to be healthy before it starts.
+    /// Returns the services in `depends_on` that must be healthy before this service starts.
     pub(super) fn healthy_dependencies(&self) -> impl Iterator<Item = &str> {
         let dependencies = self.depends_on.iter();
         let healthy = dependencies.filter(|(_, dependency)| {

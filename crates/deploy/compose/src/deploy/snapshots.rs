@@ -1,11 +1,12 @@
 //! Snapshots of containers that Compose is about to remove, for restoring them in a rollback.
 //!
-//! Compose cannot keep an old container alongside a new one with the same `container_name`, and
-//! `up` would start both. A snapshot is an image of the container's files, with its settings in a
-//! label. It is stored in Docker, so it survives a killed command.
+//! The old container cannot simply be kept: the new one may need its `container_name`, and `up`
+//! would start both. A snapshot is an image of the container's files, with the container's settings
+//! in a label. It is stored in Docker, so it survives a killed command.
 //!
-//! A snapshot is layered on the container's image. The containerd image store deletes that image
-//! when a build takes its last tag, so there each container's image gets an extra tag.
+//! A snapshot is layered on the container's image. The containerd image store deletes an image when
+//! a build takes over its last tag. With that store, each container's image therefore gets an extra
+//! tag.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -35,7 +36,7 @@ pub struct Snapshot {
     pub(crate) description: Value,
 }
 
-/// The snapshots of a project. They exist only during a replacement, and after a killed one.
+/// Lists the snapshots of a project. They exist only during a replacement, or after one was killed.
 pub(super) async fn list(docker: &DockerClient, project: &str) -> Result<Vec<Snapshot>, Error> {
     let what = "cannot list the Docker images";
     let (pattern, label) = (format!("{REPOSITORY}/*"), project_label(project));
@@ -112,7 +113,7 @@ impl Snapshot {
     ) -> Result<Self, EngineError> {
         let id = &container.id;
         let label = docker.inspect_raw(id).await?.to_string();
-        // The tag is the version that the cluster shows.
+        // Keep the image tag, because the cluster shows it as the service's version.
         let tag = container.image_tag();
         let tag = if tag.is_empty() { "latest" } else { tag };
         let repository = format!("{REPOSITORY}/{id}");

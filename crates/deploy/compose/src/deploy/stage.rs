@@ -14,7 +14,7 @@ impl<'a> Release<'a> {
     /// Keeps only those steps of a service that belong to the stage.
     pub(super) fn restrict(&self, stage: &Stage, name: &'a str, steps: &mut Vec<Step<'a>>) {
         let Some(owner) = self.owner(name) else {
-            // Callers need their stand-ins from the first stage on.
+            // Keep a stand-in's steps in every stage: callers need it from the first stage on.
             return;
         };
         let is_subject = |name: &str| stage.subjects.iter().any(|subject| subject == name);
@@ -33,8 +33,8 @@ impl<'a> Release<'a> {
         }
     }
 
-    /// Keeps only the orphan removals that make room for a service of this stage. The last stage
-    /// keeps all.
+    /// Keeps only those orphan removals that free something which a service of this stage needs.
+    /// The last stage keeps all removals.
     pub(super) fn restrict_orphans(
         &self,
         stage: &Stage,

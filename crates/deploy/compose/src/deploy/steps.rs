@@ -25,7 +25,8 @@ impl<'a> Release<'a> {
     pub fn steps(&self, changes: &mut Changes) -> Vec<Step<'a>> {
         self.add_dependents(changes);
         let mut actions = BTreeMap::new();
-        // A lock container is a job of the override file, and starts with the user's.
+        // The override file defines each lock container as a job. It starts together with the
+        // user's job that it guards.
         let is_job = |name: &str| {
             (self.is_job(name) || self.project.is_job(name)) && self.replicas(name) > 0
         };
@@ -67,8 +68,9 @@ impl<'a> Release<'a> {
         [first, steps, last].concat()
     }
 
-    /// Marks more containers as outdated: dependents with `restart: true`, which Compose restarts
-    /// with their dependency, and companions, which are replaced together.
+    /// Marks more containers as outdated. These are dependents with `restart: true`, which Compose
+    /// restarts with their dependency, and services that must be replaced together with an outdated
+    /// one (see `with_companions`).
     fn add_dependents(&self, changes: &mut Changes) {
         let is_changed = |name: &'a str, changes: &Changes| {
             self.containers(name)
@@ -105,8 +107,9 @@ impl<'a> Release<'a> {
         }
     }
 
-    /// Whether a job has to run although no other service changes. The files that it mounts may
-    /// have changed unseen, unless a label has their checksum.
+    /// Whether a job has to run although no other service changes. A job with bind mounts does,
+    /// because the mounted files may have changed. The exception is a job with a checksum of those
+    /// files in a label.
     fn must_run_job(&self, job: &'a str, changes: &Changes) -> bool {
         let has_succeeded = |container: &LocalContainer| {
             container.has_succeeded()
@@ -135,8 +138,8 @@ impl<'a> Release<'a> {
     fn steps_of(&self, name: &'a str, changes: &Changes) -> Vec<Step<'a>> {
         let (containers, wanted) = (self.containers(name), self.replicas(name));
         let is_outdated = |container: &LocalContainer| changes.outdated.contains(&container.id);
-        // For example, a failed migration that keeps restarting. Unlike the successor of a working
-        // container, its successor may exit.
+        // Detect a service that has never worked, such as a failed migration that keeps restarting.
+        // Its new container is allowed to exit, unlike one that replaces a working container.
         let never_worked = self.plan.project.may_exit(name)
             && changes
                 .record
@@ -148,7 +151,8 @@ impl<'a> Release<'a> {
             .filter(|container| container.is_up() && !(never_worked && container.restarts > 0));
         let (old, current): (Vec<_>, Vec<_>) =
             serving.partition(|container| is_outdated(container));
-        // A stand-in has no calls to finish, and must not stay beside its service.
+        // An old stand-in container does not count: it has no calls to finish, and must not keep
+        // running beside the real service.
         let has_old = old.iter().any(|container| !container.is_stand_in);
         let is_replaced = has_old
             || !changes.record.predecessors(name).is_empty()
@@ -177,8 +181,8 @@ impl<'a> Release<'a> {
         steps
     }
 
-    /// Whether a container has passed its release, and was healthy or drained at the beginning of
-    /// the run.
+    /// Whether a container passed the checks of the deploy that created it, and was healthy or
+    /// drained when this run began.
     fn is_passed_and_healthy(&self, container: &LocalContainer, changes: &Changes) -> bool {
         let name = &container.service;
         let is_unchecked = changes.record.is_portless(name) && !self.has_own_check(container);
@@ -244,7 +248,8 @@ impl<'a> Release<'a> {
         !self.plan.project.ports(name).is_empty() || self.containers(name).any(listens)
     }
 
-    /// The stand-in that publishes the ports of a service, or did so.
+    /// Returns the service's ingress: the stand-in container that publishes its ports, or did so
+    /// before this deploy.
     fn ingress(&self, name: &str) -> Option<&'a str> {
         let (ingress, _) = self
             .project
@@ -268,8 +273,8 @@ impl<'a> Release<'a> {
         (takes_ports || goes || changes.record.unfinished.contains_key(ingress)).then_some(ingress)
     }
 
-    /// A service, and after it its *companions*: a changed ingress, and the services that join it,
-    /// directly or not.
+    /// Returns the service, followed by its *companions*, which are replaced with it: a changed
+    /// ingress, and the services that share its namespaces or volumes, directly or indirectly.
     fn with_companions(&self, name: &'a str, changes: &Changes) -> Vec<&'a str> {
         let mut services = vec![name];
         services.extend(self.changed_ingress(name, changes));

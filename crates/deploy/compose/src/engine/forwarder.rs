@@ -1,8 +1,8 @@
-//! A container that keeps a temporary address of a service working, for callers that have cached
-//! it.
+//! A *forwarder* container takes over a temporary IP address of a service, and forwards connections
+//! for callers that have cached that address.
 //!
-//! It has none of Compose's labels, so neither Compose nor a script takes it for a container of the
-//! service.
+//! It has none of Compose's labels, so neither Compose nor a script mistakes it for a container of
+//! the service.
 
 use std::{collections::BTreeSet, net::IpAddr};
 

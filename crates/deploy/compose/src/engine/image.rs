@@ -1,7 +1,8 @@
-//! Creates the images of stand-ins and forwarders from the running sidecar binary.
+//! Creates the images of stand-in and forwarder containers from the running sidecar binary.
 //!
-//! The image has no `build`. Compose would then accept `up --pull always`, but `build --no-cache`
-//! would recreate all stand-ins under their callers.
+//! The override file deliberately has no `build` section for the stand-in image. With one, `docker
+//! compose up --pull always` would work, but `build --no-cache` would recreate all stand-ins while
+//! their callers use them.
 
 use std::{collections::BTreeSet, fs, io, time::SystemTime};
 
@@ -13,8 +14,9 @@ use crate::{
     errors::{command_error, describe_engine_error},
 };
 
-/// The image of new stand-ins. It is in no registry, and Compose's error only quotes the image
-/// name, so the name itself states the fixes for `up --pull always` and for a pruned image.
+/// The image of new stand-ins. It is in no registry, so Compose fails after `up --pull always` or
+/// an image prune. Compose's error quotes only the image name, so the name itself says how to fix
+/// that.
 ///
 /// A new image under an existing name would make Compose recreate the stand-ins. So an upgrade
 /// keeps the image, and a binary with new behaviour needs a new name. Version 0.4.0 uses

@@ -126,8 +126,8 @@ pub async fn host_path(
         Some(id) => describe_all(docker, &[Filter::Id(id)]).await?.pop(),
         None => None,
     };
-    // If the daemon does not know the agent's container, it runs inside that container too, and
-    // sees the same path.
+    // The agent's container is unknown to this Docker daemon. The daemon then runs inside that
+    // container too, and sees the same path.
     let Some(agent) = agent else {
         return Ok(directory.path.clone());
     };

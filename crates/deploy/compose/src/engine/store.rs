@@ -1,5 +1,6 @@
-//! Stores a host's placement in Docker volume labels, so that it outlives the project directory.
-//! `discovery::docker::placement` defines the format.
+//! Stores a host's placement (which of a project's services run on it) in the labels of a Docker
+//! volume, so that it outlives the project directory. `discovery::docker::placement` defines the
+//! format.
 //!
 //! Storing a placement changes no container.
 
@@ -112,8 +113,8 @@ impl PlacementStore {
         self.replace(&placement.project, body).await
     }
 
-    /// Adds containers to the stored placement, in place of earlier ones of their services. Does
-    /// nothing for a project of plain Compose.
+    /// Saves the facts about these containers in the stored placement, replacing earlier entries
+    /// for the same services. Does nothing for a project that only plain Compose has deployed.
     pub async fn save_containers(&self, containers: Vec<SavedContainer>) -> Result<(), Error> {
         let (Some(mut placement), Some(earlier)) = (self.placement()?, self.body()) else {
             return Ok(());

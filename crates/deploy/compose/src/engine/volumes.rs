@@ -200,9 +200,9 @@ async fn similar_containers(docker: &DockerClient, project: &Project) -> Vec<Str
         .collect()
 }
 
-/// Scans a bind source. If the source that will replace it lacks a file that was written here, that
-/// source is recorded as empty, whatever a checkout put there. This entry comes first, so it
-/// overrides that source's own scan.
+/// Scans a bind mount's source. If a container wrote a file there that the service's next source
+/// lacks, the next source is recorded as empty, even if a checkout put other files in it. That
+/// result is added first, so it takes precedence over the next source's own scan.
 fn scan_path(
     project: &Project,
     source: MountSource,

@@ -46,11 +46,13 @@ pub struct UploadRecord {
     pub history: History,
     pub(super) changes: Vec<FileChange>,
     pub copies: Vec<UnfinishedCopy>,
-    /// The state in which a move left each unfinished copy, by volume or directory.
+    /// The state of each data copy that an unfinished `--move-data` left behind, by volume or
+    /// directory.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) copy_states: BTreeMap<String, CopyState>,
-    /// Fingerprints recorded by version 0.7.0, which include copies that a container had changed.
-    /// That version deletes every copy listed here, so new entries are never added.
+    /// Fingerprints of data copies, as recorded by version 0.7.0. They include copies that a
+    /// container had modified. Version 0.7.0 deletes every copy listed here, so new entries are
+    /// never added.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) fingerprints: BTreeMap<String, String>,
     /// Cached Compose output that the next deploy may reuse, keyed by a checksum of its inputs.
@@ -58,11 +60,11 @@ pub struct UploadRecord {
     pub compose_answers: BTreeMap<String, String>,
 }
 
-/// A copy of data, as a failed move left it.
+/// The state of a volume or directory that a failed `--move-data` copied to this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyState {
-    /// A fingerprint of the copy. Any later write changes it, which turns the copy into ordinary
-    /// data.
+    /// A fingerprint of the copied files. If they no longer match it, they were written to later
+    /// and are protected like any other data.
     pub fingerprint: String,
     /// Whether a container may have written to the copy before the rollback.
     pub is_changed: bool,
@@ -95,7 +97,7 @@ pub(super) struct FileChange {
 }
 
 impl UploadRecord {
-    /// The stored variables, including those that are no longer listed.
+    /// Returns all stored variables, including those that `sidecar.yaml` no longer lists.
     pub fn variables(&self) -> Environment {
         self.history.values(&self.manifest.environment)
     }
@@ -208,8 +210,8 @@ impl ProjectDirectory {
         Ok(())
     }
 
-    /// Records that these services now run on this host, so their unfinished copies count as real
-    /// data.
+    /// Records that these services now run on this host, so the data that an unfinished move copied
+    /// for them counts as their real data.
     pub fn adopt_copies(&mut self, services: &BTreeSet<String>) -> io::Result<()> {
         let UploadRecord {
             copies,

@@ -59,9 +59,11 @@ fn has_own_repository(directory: &Path) -> bool {
     candidates.any(|above| above.join(".git").exists())
 }
 
-/// Runs Git, and returns its output on success. A repository's config can run commands, so root
-/// runs Git as the directory's owner. Git itself rejects another user's repository, provided that
-/// it sees neither `SUDO_UID` nor the exceptions in the system config.
+/// Runs Git, and returns its output on success.
+///
+/// A repository's config can run commands, so root runs Git as the directory's owner. Git then
+/// rejects a repository of any other user. For that check to work, Git must not see `SUDO_UID` or
+/// the exceptions in the system config.
 fn run_as_owner(directory: &Path, args: &[&str]) -> Option<String> {
     let mut git = git(directory);
     if rustix::process::geteuid().is_root() {
@@ -167,7 +169,8 @@ pub fn ignored(directory: &Path) -> io::Result<Vec<String>> {
     list_untracked(directory, &["--ignored", "--exclude-standard"])
 }
 
-/// Like [`ignored`], for all untracked files that an ignore file in the directory does not match.
+/// Like [`ignored`], but lists the untracked files that `ignore_file` in `directory` does not
+/// match.
 pub fn untracked_unless(directory: &Path, ignore_file: &Path) -> io::Result<Vec<String>> {
     // Patterns passed as arguments would be relative to the repository root, so name the ignore
     // file instead.

@@ -1,7 +1,8 @@
 //! A host's history of earlier deploys, which lets a user roll back to one. Does no I/O.
 //!
-//! sidecar never applies an older value by itself: that could downgrade a database, or bring back a
-//! revoked password. Hosts store these types and send them to laptops, so keys are only added.
+//! sidecar never restores a variable's older value by itself: that could downgrade a database, or
+//! bring back a revoked password. Hosts store these types and send them to laptops, so JSON keys
+//! may be added but never changed or removed.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +43,8 @@ pub struct PastDeploy {
 }
 
 impl History {
-    /// Returns all stored values, given the `listed` ones.
+    /// Returns all stored variables: the `listed` ones (those in `sidecar.yaml`) and the unlisted
+    /// ones.
     pub(super) fn values(&self, listed: &Environment) -> Environment {
         let all = self.unlisted.values().chain(listed.values());
         Environment(
@@ -75,7 +77,8 @@ impl History {
         }
     }
 
-    /// Keeps the values that the `next` release no longer lists.
+    /// Keeps the values of variables that the `next` release no longer lists, in case of a
+    /// rollback.
     pub(super) fn retain_unlisted(&mut self, listed: &Environment, next: &Environment) {
         self.unlisted = self.values(listed);
         self.unlisted.0.retain(|name, _| !next.0.contains_key(name));

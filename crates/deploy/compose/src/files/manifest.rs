@@ -111,8 +111,9 @@ impl Manifest {
         })
     }
 
-    /// Compose may name a file through a link of the project, and nothing is written through those.
-    /// This moves such entries to their real paths, or drops them if those are outside the project.
+    /// Moves the entries whose path goes through one of the project's symlinks to their real paths,
+    /// because files are never written through such links. Entries whose real path is outside the
+    /// project are dropped.
     pub(super) fn resolve_links(&mut self) -> Vec<LinkedEntry> {
         let is_link = |path| {
             self.entry(path)
@@ -188,7 +189,8 @@ impl Manifest {
             let is_mounted = mounts
                 .iter()
                 .any(|mount| mount.service == service && mount.contains(path));
-            // Undeclared files and placeholders in a writable mount may not have been uploaded.
+            // Untracked files and placeholders such as `.gitkeep` may not have been uploaded if
+            // they are in a writable mount.
             let is_doubtful = !is_declared || is_placeholder(Path::new(path));
             if is_mounted && !(is_doubtful && ProjectMount::find_writable(mounts, path).is_some()) {
                 text += &format!("{path}\0{}{:o}\0", content.id, content.mode);

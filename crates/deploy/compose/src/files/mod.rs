@@ -1,9 +1,14 @@
-//! Manages a project's files on a host.
+//! Manages the files that `sidecar up` uploads to a host.
 //!
-//! A `manifest` lists the files of a release. They arrive in a `scratch` directory, where Compose
-//! reads and builds them. `rule` decides what happens to each file, `upload` applies that, and the
-//! project's `directory` records what was sent. All files are written through `root`, which
-//! delegates operations that need sudo to `privileged`.
+//! The main modules are:
+//! - `manifest`: lists the files of a release.
+//! - `scratch`: the temporary directory in which the files arrive, and where Compose reads and
+//!   builds them.
+//! - `rule`: decides what happens to each file.
+//! - `upload`: applies those decisions.
+//! - `directory`: the project's directory, with the record of what was uploaded.
+//! - `root`: performs all writes, confined to that directory.
+//! - `privileged`: performs the operations that need sudo.
 
 pub mod content;
 pub mod directory;

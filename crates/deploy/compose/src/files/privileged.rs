@@ -45,8 +45,8 @@ pub enum FileOperation {
 impl FileOperation {
     /// Runs the operation through sudo, and returns its stdout.
     pub(super) fn run_as_root(&self, input: &mut dyn Read) -> io::Result<Vec<u8>> {
-        // Use a temporary file: with a pipe, root could not tell the end of the content from a
-        // killed session.
+        // Pass the content in a temporary file. With a pipe, the root process could not tell
+        // complete content from content cut short by a killed session.
         let name = format!(".sidecar-up-{}", std::process::id());
         let path = env::temp_dir().join(name);
         let mut spool = Draft::create(path.clone(), 0o600).map_err(with_path(&path))?;

@@ -1,9 +1,11 @@
 //! The only code that writes or deletes a project's files on a host.
 //!
-//! A path may not contain `..`, or go through a file that `up` manages. So no symlink from a
-//! checkout can redirect an operation, whether it points outside the project or at its data. All
-//! other links were made on the host, such as `data -> /mnt/disk`, and are followed. `cap-std` does
-//! not fit: it would reject that link, but follow one to the project's data.
+//! A path may not contain `..`, or go through a file or symlink that `sidecar up` uploaded. So a
+//! symlink from a checkout cannot redirect an operation, either out of the project or into its
+//! data. Symlinks that were made on the host, such as `data -> /mnt/disk`, are followed.
+//!
+//! The `cap-std` crate does not fit: it would reject that host-made link, but follow an uploaded
+//! link to the project's data.
 
 use std::{
     collections::BTreeSet,

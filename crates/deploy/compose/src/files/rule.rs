@@ -13,7 +13,7 @@ use super::{
     tree::is_placeholder,
 };
 
-/// The facts about one path.
+/// Everything that is needed to decide what an upload does with one path.
 #[derive(Debug)]
 pub(super) struct FileFacts<'a> {
     pub(super) path: &'a str,

@@ -20,8 +20,8 @@ use super::{
 pub const FILES: &str = "files";
 pub const VIEW: &str = "view";
 
-/// The names in one directory of the view that differ from the host's, each with the target of its
-/// link. `None` hides a name.
+/// The entries of one mirrored directory that differ from the host's directory, each with its
+/// symlink target. `None` hides the entry.
 type LinkTargets = BTreeMap<OsString, Option<PathBuf>>;
 
 /// A private temporary directory, which is removed on drop.
@@ -42,8 +42,8 @@ impl ScratchDirectory {
         self.path.join(FILES).join(path)
     }
 
-    /// Returns the view of a directory of the host. Entries can be changed there without any effect
-    /// on the host.
+    /// Mirrors a host directory in the `view` tree using symlinks, and returns the mirror's path.
+    /// Its entries can be changed without any effect on the host.
     pub fn view(&self, directory: &Path) -> io::Result<PathBuf> {
         self.view_with(directory, &LinkTargets::new())
     }

@@ -1,4 +1,5 @@
-//! Structs that released files and messages store as JSON arrays.
+//! A macro for structs that are serialised as JSON arrays, because released versions use that form
+//! in files and messages.
 
 /// Defines a struct of strings whose JSON is an array of its fields. Serde reads that form by
 /// itself.

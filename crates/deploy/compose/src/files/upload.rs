@@ -43,7 +43,8 @@ pub struct Upload {
     found: Vec<(String, Option<FileContent>)>,
     /// The planned changes, each with whether it is deferred until its services are deployed.
     changes: Vec<(FileChange, bool)>,
-    /// The host's own files that files under `include` replace.
+    /// The host's own files that will be replaced by files listed under `include` in
+    /// `sidecar.yaml`.
     displaced: Vec<String>,
     is_installed: bool,
 }
@@ -414,7 +415,7 @@ impl Upload {
             .iter()
             .map(|mount| &mount.path)
             .max_by_key(|path| path.len());
-        // A placeholder shows that its directory is needed even when empty.
+        // A placeholder file such as `.gitkeep` shows that its directory is needed even when empty.
         let kept_directory =
             (!is_placeholder(Path::new(case.path))).then(|| innermost.cloned().unwrap_or_default());
         FileChange {
@@ -525,7 +526,8 @@ impl Upload {
             .is_none()
     }
 
-    /// The paths that `include` has sent before, and that this release lacks.
+    /// Returns the paths that an earlier release uploaded through `include` in `sidecar.yaml`, and
+    /// that this release lacks.
     pub fn dropped_includes(&self) -> Vec<String> {
         let mut paths = self.directory.record.manifest.included.clone();
         paths.retain(|path| self.manifest.entries_in(path).next().is_none());
@@ -595,8 +597,8 @@ impl Upload {
     }
 }
 
-/// A directory that becomes a file or link, or the reverse, has to change together with the files
-/// in it. `changes` are sorted by path.
+/// Makes the changes consistent when a directory becomes a file or symlink, or the reverse: the
+/// path must change at the same time as the files below it. `changes` must be sorted by path.
 fn align_type_changes(changes: &mut [(FileChange, bool)]) {
     let mut groups = BTreeMap::<usize, Vec<usize>>::new();
     for (index, (change, _)) in changes.iter().enumerate() {

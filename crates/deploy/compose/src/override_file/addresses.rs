@@ -1,7 +1,8 @@
 //! Assigns IP addresses to stand-ins in networks that use static addresses. Does no I/O.
 //!
-//! Docker assigns the lowest free address, and stand-ins start first. So where a stand-in could
-//! take a service's static address, stand-ins get static addresses too, from the end of the range.
+//! Docker assigns the lowest free address, and stand-ins start before the services. A stand-in
+//! could therefore take a service's static address. In networks where that can happen, stand-ins
+//! get static addresses too, from the end of the range.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -28,7 +29,8 @@ impl StandInAddresses {
     pub fn assign(plan: &Plan<'_>) -> Self {
         let mut addresses = Self::default();
         for (network, settings) in &plan.project.networks {
-            // Other hosts would choose the same addresses in a network that spans hosts.
+            // Only assign addresses in bridge networks. In a network that spans hosts, every host
+            // would choose the same ones.
             if settings.is_bridge() {
                 for pool in settings.pools() {
                     addresses.add_pool(plan, network, pool);

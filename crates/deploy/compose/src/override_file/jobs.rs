@@ -1,7 +1,8 @@
 //! Lock containers, which ensure that a job runs on one host at a time. Does no I/O.
 //!
-//! A job can have any image, so the job itself only gets a label by which the agent watches it. It
-//! depends on a container that exits once this host holds the lock: see `cluster::locks`.
+//! A job can have any image, so it cannot take the lock itself. It only gets a label by which the
+//! agent watches it, and a dependency on a lock container. That container exits once this host
+//! holds the lock: see `cluster_state::locks`.
 
 use std::collections::BTreeSet;
 
@@ -55,9 +56,9 @@ pub(crate) fn add_lock(
     container
 }
 
-/// Returns a job's direct and indirect required dependencies. The hosts with their data must grant
-/// the job's lock. Other data is ignored: a job may prepare a new host for a database whose old
-/// host is dead.
+/// Returns a job's direct and indirect required dependencies. The hosts that hold the data of these
+/// services must grant the job's lock. Hosts with other services' data are not asked, because a job
+/// may prepare a new host for a database whose old host is dead.
 fn dependencies<'a>(project: &'a Project, job: &'a str) -> BTreeSet<&'a str> {
     let mut all = reachable(job, |name| {
         let required = project.services[name].requirements();

@@ -1,8 +1,9 @@
 //! Renders the Compose override file. Does no I/O.
 //!
 //! Compose recreates a container when any setting other than `depends_on`, `build` or `profiles`
-//! changes. So the other settings of a local service, and of the stand-in beside it, never depend
-//! on which hosts run which services.
+//! changes. Moving one service to another host must not recreate the rest. So for a local service
+//! and the stand-in beside it, only those three settings may depend on which hosts run which
+//! services.
 
 pub mod addresses;
 pub(crate) mod builds;
@@ -136,7 +137,8 @@ fn local_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
         settings.set_label("HealthCheck", "AlwaysSuccessful");
     }
     if plan.tools.contains(name) {
-        // A tool has no stand-in, so it carries the aliases that other services link to.
+        // A tool (a service for `docker compose run`) has no stand-in, so it gets the network
+        // aliases that other services link to.
         for network in service.networks.keys() {
             settings.set_aliases(network, link_aliases(plan, name, network));
         }
@@ -157,8 +159,9 @@ fn local_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
             settings.start_after(callee);
         }
     }
-    // Compose restarts a container whenever one of its `links` restarts. As on a single host, only
-    // a new version should cause that: calls go through a stand-in, which stays.
+    // Compose restarts a container whenever a service in its `links` restarts. As on a single host,
+    // only a new version of that service should cause a restart. A move need not, because calls go
+    // through a stand-in that keeps running.
     for (callee, _) in service.links.iter().map(|link| split_link(link)) {
         if let Some(dependency) = service.depends_on.get(callee)
             && plan.doubles.contains(callee)
@@ -187,9 +190,9 @@ fn leave_ports_to_ingress(settings: &mut OverrideEntry, plan: &Plan<'_>, name: &
             }
         }
     }
-    // With this dependency, `up SERVICE` includes the ingress, and `stop` stops it after the last
-    // response. A port can move either way, since `up` removes all outdated containers before it
-    // starts any.
+    // Depend on the ingress, so that `up SERVICE` starts it too, and `stop` stops it after the last
+    // response. A published port can move between the service and the ingress in either direction,
+    // because `up` removes all outdated containers before it starts any.
     if plan.has_ingress(name) || plan.has_ingress_container(name) {
         settings.start_after(&plan.ingress_name(name));
     }
@@ -325,8 +328,9 @@ fn adjacent_stand_in_entry(
     let args = &mut settings.entrypoint;
     let lasting = plan.retained_container(&plan.adjacent_stand_in_name(name));
     match lasting.filter(|container| !container.entrypoint.is_empty()) {
-        // Keep the existing arguments. The stand-in opens more ports when the proxy asks, and a new
-        // service that shares its hostname lists it as a partner.
+        // Keep the existing container's arguments, so that it is not recreated. They need no
+        // update: the stand-in opens more ports when the proxy asks, and a new service with the
+        // same hostname names this one in its own `partner` argument.
         Some(kept) => {
             args.truncate(ARGS_BEFORE_PORTS);
             args.extend(kept.entrypoint.iter().skip(ARGS_BEFORE_PORTS).cloned());

@@ -1,21 +1,26 @@
 //! Decides which containers `docker compose up` recreates. Does no I/O.
 //!
-//! Some settings depend on the whole project: links, announced services, inferred settings, and a
-//! stand-in's ports. A *retained* container keeps its existing values for these, so adding or
-//! removing a service does not recreate it. It resolves a new name through Docker's DNS, without a
-//! link. It gets the current settings when Compose recreates it anyway, or when a call would
-//! otherwise go wrong.
+//! Some settings of a container depend on the whole project: its links, the announced services,
+//! inferred settings, and a stand-in's ports. A *retained* container keeps its existing values for
+//! these, so adding or removing a service does not recreate it. It has no link for a new service,
+//! and resolves that name through Docker's DNS. It cannot resolve the name of a removed service. It
+//! gets the current settings when Compose recreates it anyway, or when its calls would otherwise go
+//! wrong, as listed below.
 //!
-//! A container without data is recreated if a new local service has data or is in its `depends_on`,
-//! if a new service moves to or from this host, if another service names a port of it that the
-//! cluster does not know, or if a service is removed and the container names it or is in an
-//! external network. One with data is recreated only if it depends on a moving service, if it both
-//! names a removed service and is in an external network, or if a name would lead to the wrong
-//! service. A container that stays cannot resolve the name of a removed service.
+//! A container without data is recreated if:
+//! - a new local service has data, or is in the container's `depends_on`;
+//! - a new service moves to or from this host;
+//! - another service refers to one of the container's ports that the cluster does not know; or
+//! - a service is removed, and the container refers to it or is in an external network.
 //!
-//! A link to a service with the label `SidecarDirect` still works, so a container with data keeps
-//! it unless it names that service. No container stays without a link when the service loses the
-//! label or leaves the host.
+//! A container with data is recreated only if:
+//! - it depends on a moving service;
+//! - it refers to a removed service and is also in an external network; or
+//! - a hostname would resolve to the wrong service.
+//!
+//! When a service gets the label `SidecarDirect`, existing links to it still work. So a container
+//! with data keeps its link, unless it refers to that service. When the service loses the label or
+//! leaves the host, every caller without a link is recreated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -57,7 +62,7 @@ pub fn plan_recreations(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) 
         let mut drawbacks = drawbacks_of(plan, name);
         drawbacks.sort_by_key(|(recreate, _)| *recreate);
         drawbacks.dedup();
-        // A disposable cache is worth keeping too.
+        // Count disposable data too: a cache is also worth keeping.
         let has_data =
             with_joiners(plan, name).any(|name| plan.persistence(name) != Persistence::Stateless);
         match drawbacks.first() {
@@ -82,9 +87,9 @@ pub fn plan_recreations(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) 
     plan.infer_settings();
 }
 
-/// Accounts for Compose before 2.29.3, which recreates a service along with any of its
-/// dependencies. In `with_file` (the project with the override file) those include stand-ins, which
-/// the user does not expect.
+/// Adds the recreations that Compose before 2.29.3 causes: it recreates a service whenever it
+/// recreates one of its dependencies. In `with_file` (the project with the override file) the
+/// dependencies include stand-ins, which the user does not expect.
 pub fn plan_dependent_recreations(plan: &mut Plan<'_>, with_file: &Project) {
     for name in plan.local.clone() {
         let is_cause = |other: &&str| {
@@ -111,7 +116,8 @@ pub(crate) fn has_current_settings(plan: &Plan<'_>, container: &LocalContainer) 
         && plan.hashes.get(&container.service) == Some(&container.hash)
 }
 
-/// Whether `up` recreates a service for a move or a drawback, neither of which exists on one host.
+/// Whether `up` recreates a service because it moves between hosts or has a [`Drawback`]. Neither
+/// would happen with plain Compose on one host.
 pub(crate) fn is_recreated_by_plan(plan: &Plan<'_>, name: &str) -> bool {
     plan.is_moving(name) || plan.recreated.get(name).is_some_and(Option::is_some)
 }
@@ -241,7 +247,8 @@ fn drawback_of_call(
     if link.is_some() || !has_better_link || !plan.local.contains(callee) {
         return None;
     }
-    // Only a stand-in follows the home of data, and balances over hosts.
+    // The caller needs a link to a stand-in, because only a stand-in follows a service's data to
+    // another host and balances calls over hosts.
     let recreate = if is_dependent || project.services[callee].is_stateful() {
         RecreateScope::WithoutData
     } else {
@@ -254,8 +261,9 @@ fn drawback_of_call(
     is_worth_a_note.then(|| (recreate, Drawback::NoLink(callee.to_owned())))
 }
 
-/// Whether `up` replaces the container at which a caller with this link finds a service. A new
-/// version of a local service does not count: it has the same effect on one host.
+/// Whether `up` replaces the container to which `link` resolves for `callee`, so that the caller's
+/// cached address becomes invalid. A new version of a local service does not count, because plain
+/// Compose has the same effect.
 fn loses_address(plan: &Plan<'_>, callee: &str, link: Option<&String>) -> bool {
     let double = link.and_then(|_| plan.container(&plan.adjacent_stand_in_name(callee)));
     double

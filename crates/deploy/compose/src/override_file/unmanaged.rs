@@ -116,7 +116,7 @@ pub fn unplanned_data<'a>(plan: &Plan<'_>, seen: &'a Project) -> Vec<&'a str> {
         let is_started =
             service.profiles.is_empty() || planned.is_some_and(|planned| planned.is_switched_on);
         let is_elsewhere = planned.is_some() && plan.data_host(name).is_some();
-        // The cluster never knows the services of a guest.
+        // A guest is not a cluster member, so the cluster never knows its services.
         let is_in_order =
             plan.local.contains(name) && (plan.cluster.is_guest || service.label(NAME).is_some());
         is_started
@@ -142,8 +142,8 @@ pub fn is_override_passed(
         return false;
     }
     let Some(newest) = containers.iter().max_by_key(|container| &container.created) else {
-        // Only the placement in this file counts. With `-f`, version 0.4.0 always left passing it
-        // to the user.
+        // Only the placement stored in the override file counts here. If the Compose files were
+        // given with `-f`, version 0.4.0 always relied on the user to pass the override file too.
         return target.previous.as_ref().is_some_and(|own| {
             own.is_passed || (own.is_from_0_4_0() && files.selection == FileSelection::Flags)
         });

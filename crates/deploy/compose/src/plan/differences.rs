@@ -75,8 +75,8 @@ pub fn trusted_proxy_note(plan: &Plan<'_>, name: &str) -> Option<String> {
     None
 }
 
-/// Warns about IP allow lists. They can be in any file, so callers with static addresses are taken
-/// as the sign of one.
+/// Warns that IP allow lists see a stand-in's address instead of the caller's. Such a list can be
+/// in any config file, so this warns whenever callers have static addresses.
 fn allow_list_note(plan: &Plan<'_>) -> Option<String> {
     let project = plan.project;
     let mut callers = Vec::new();

@@ -1,8 +1,9 @@
-//! The services with the label `SidecarDirect`. Pure.
+//! Handles services with the label `SidecarDirect`, which local callers reach without a stand-in.
+//! Does no I/O.
 //!
-//! On the host of such a service, its callers have no link for it, so Docker resolves its names as
-//! in plain Compose. They may keep the address. So a deploy gives the new container the address of
-//! the old one, and the callers are recreated when the service loses the label or leaves the host.
+//! On the host of such a service, Docker's DNS resolves its names as in plain Compose, and callers
+//! may cache the IP address. So a deploy gives the new container the address of the old one. The
+//! callers are recreated when the service loses the label or leaves the host.
 
 use crate::plan::Plan;
 

@@ -7,7 +7,8 @@ use super::Plan;
 use crate::project::{MountSource, mount::Persistence, servers::RemovedService};
 
 impl<'a> Plan<'a> {
-    /// The recorded home of a service, unless the service has no data any more.
+    /// Returns a service's recorded home (the host that holds its data), unless the service has no
+    /// data any more.
     pub fn home(&self, name: &str) -> Option<&'a Home> {
         let home = self.home_record(name)?;
         let service = &self.project.services[name];
@@ -33,9 +34,9 @@ impl<'a> Plan<'a> {
         !self.cluster.is_guest && !self.project.is_job(name)
     }
 
-    /// Returns the instances on other hosts whose data differs from what this host would have,
-    /// unless this host is the home. Without a recorded home, the oldest instance's host counts as
-    /// the home.
+    /// Returns the instances on other hosts that have their own copy of the service's data. Returns
+    /// none if this host is the home (the holder of the current data). Without a recorded home, the
+    /// oldest instance's host counts as the home.
     pub fn other_copies(&self, name: &str) -> Vec<&'a Instance> {
         if self.cluster.is_guest {
             return Vec::new();
@@ -69,8 +70,8 @@ impl<'a> Plan<'a> {
         if running.peek().is_some() && !running.any(has_data) {
             return None;
         }
-        // A removed instance's record survives `sidecar down --volumes`, and so may a stand-in's
-        // `data_host`.
+        // `sidecar down --volumes` deletes the data, but the removed instance's catalog record and
+        // a stand-in's `data_host` may still name that host.
         let has_deleted = |host: &str| {
             let inventory = self.cluster.inventories.of(host);
             inventory.is_some_and(|inventory| !self.is_in_inventory(name, inventory))

@@ -1,7 +1,8 @@
-//! The services with the label `SidecarIngress`. Pure.
+//! Handles services with the label `SidecarIngress`. Does no I/O.
 //!
-//! Only one container can publish a port of the host. So an *ingress*, a stand-in that no release
-//! replaces, publishes the ports of such a service on each host that runs it.
+//! Only one container can publish a given host port, so old and new containers cannot overlap. With
+//! this label, an *ingress* publishes the service's ports instead, on each host that runs the
+//! service. The ingress is a stand-in that deploys do not replace.
 
 use discovery::{
     docker::project::{INGRESS, PORTS_MAX},

@@ -93,8 +93,9 @@ pub(crate) fn link_aliases(plan: &Plan<'_>, name: &str, network: &str) -> Vec<St
     aliases
 }
 
-/// Whether links point to the stand-in that replaces a service, rather than to one beside it. That
-/// applies on a guest, and to a 0.4.0 container whose address callers may have cached.
+/// Whether links point to the stand-in that replaces a remote service, rather than to a separate
+/// stand-in beside it. That is the case on a guest machine, and for a stand-in from version 0.4.0,
+/// whose address callers may have cached.
 pub(crate) fn is_linked_in_place(plan: &Plan<'_>, name: &str) -> bool {
     let has_target = plan
         .retained_container(name)
@@ -103,7 +104,7 @@ pub(crate) fn is_linked_in_place(plan: &Plan<'_>, name: &str) -> bool {
         && (plan.cluster.is_guest || (has_target && !plan.previous.doubled.contains(name)))
 }
 
-/// The service of the override file to which the links to a service lead.
+/// Returns the name of the stand-in, in the override file, that links to this service point to.
 pub(crate) fn called_stand_in(plan: &Plan<'_>, name: &str) -> Option<String> {
     match plan.doubles.contains(name) {
         true => Some(plan.adjacent_stand_in_name(name)),

@@ -1,14 +1,16 @@
 //! Decides the role of each of a project's services on this host. Does no I/O.
 //!
-//! Callers connect through a stand-in, so that they reach the instances on all hosts. Each service
-//! with a local caller is *doubled*: it gets a stand-in beside it, which survives every move and so
-//! keeps its IP address. If the service runs elsewhere, a second stand-in replaces it, for
-//! `depends_on`, reverse proxies and containers without links.
+//! Containers call a service through a stand-in container, so that they reach its instances on all
+//! hosts. Each service with a caller on this host is *doubled*: it gets an extra stand-in with its
+//! own name. That stand-in keeps running when the service moves, so its IP address never changes.
+//! If the service runs on another host, a second stand-in takes the service's own place. That one
+//! serves `depends_on`, reverse proxies, and containers without links.
 //!
-//! A service with the label `SidecarDirect` is the [exception](direct) on its own host.
+//! A service with the label `SidecarDirect` is the [exception](direct): on its own host it is
+//! called without a stand-in.
 //!
-//! The services of a guest are not part of the cluster. They call each other directly, and leave
-//! the cluster's jobs to it.
+//! A guest uses the cluster without being a member. Its services call each other directly, and it
+//! does not run the cluster's jobs.
 
 mod containers;
 pub mod differences;
@@ -50,12 +52,13 @@ pub struct ClusterFacts {
     pub engine: EngineKind,
     pub status: AgentStatus,
     pub instances: Vec<Instance>,
-    /// The recorded homes, or `None` if the agent is too old to record them.
+    /// The recorded homes (which host holds each stateful service's data), or `None` if the agent
+    /// is too old to record them.
     pub homes: Option<Homes>,
     /// The warning about agents that are too old to record homes.
     pub older_agents: Option<Problem>,
-    /// The hosts' inventories of this project. Fetched only if a service moves to this host or may
-    /// have finished on another.
+    /// Each host's list of this project's services and data. Fetched only if a service moves to
+    /// this host, or may have exited on another.
     pub inventories: Inventories,
 }
 
@@ -83,14 +86,15 @@ pub struct Plan<'a> {
     pub records: Vec<MountRecord>,
     /// Services that run here: the chosen ones, and the jobs that they wait for.
     pub local: BTreeSet<&'a str>,
-    /// Services that a later stage moves here with their data. For now, only their callees get
-    /// stand-ins.
+    /// Services that a later stage moves here with their data. Until then, this host only starts
+    /// stand-ins for the services that they call.
     arriving: BTreeSet<&'a str>,
     /// *Tools*: profile services that are left unchanged, for `docker compose run`.
     pub tools: BTreeSet<&'a str>,
     /// Tools that must run on another service's host, each mapped to that service.
     pub remote_tools: BTreeMap<&'a str, &'a str>,
-    /// Doubled services whose stand-in has a container.
+    /// Services that get a container for an extra stand-in beside them, through which local callers
+    /// connect.
     pub(crate) doubles: BTreeSet<&'a str>,
     /// Services whose containers `up` recreates, each with the reason if sidecar is the cause.
     pub recreated: BTreeMap<&'a str, Option<Drawback>>,
@@ -203,8 +207,8 @@ impl<'a> Plan<'a> {
         plan
     }
 
-    /// Gives the mode `http` to the services that come to this host and have it on all others, so
-    /// that a move keeps it.
+    /// Sets the proxy mode `http` for services that move to this host and have that mode on all
+    /// other hosts, so that a move does not change the mode.
     pub fn inherit_modes(&mut self) {
         for name in &self.local {
             let mut others = self.remote_instances(name).peekable();
@@ -276,7 +280,7 @@ impl<'a> Plan<'a> {
             && local.any(|local| local.depends_on.contains_key(name))
     }
 
-    /// Name of the stand-in beside a doubled service.
+    /// Returns the name of the extra stand-in through which local callers reach a service.
     pub fn adjacent_stand_in_name(&self, name: &str) -> String {
         self.added_name(name, "stand-in")
     }
@@ -309,8 +313,9 @@ impl<'a> Plan<'a> {
         added
     }
 
-    /// Whether a service starts without its profiles: it is chosen, or a local service that starts
-    /// requires it. An optional job of an inactive profile is local too, but does not start.
+    /// Whether a service starts even if its profiles are inactive: the user chose it, or a local
+    /// service that starts requires it. An optional job in an inactive profile counts as local, but
+    /// does not start.
     pub fn is_wanted(&self, name: &str) -> bool {
         let services = &self.project.services;
         let dependants = |name| {
@@ -378,8 +383,8 @@ impl<'a> Plan<'a> {
         let is_awaited = self
             .callers()
             .any(|caller| project.services[caller].depends_on.contains_key(name));
-        // A host without services has stand-ins for all of them, but adds none just before its
-        // first service arrives.
+        // A host that runs no service gets stand-ins for all services. But it gets no new ones if
+        // its first service is about to move here.
         let serves_all = self.local.is_empty()
             && (self.arriving.is_empty() || self.previous.stand_ins.contains_key(name));
         let has_foreign_callers =
@@ -388,8 +393,8 @@ impl<'a> Plan<'a> {
             return None;
         }
         let is_running = self.runs_elsewhere(name);
-        // `up --wait` waits for every health check, so a service that may never run gets one only
-        // if needed.
+        // `up --wait` waits for every health check. So the stand-in for a service that may never
+        // run gets a health check only if something needs it.
         let new = || StandInPlacement {
             has_check: is_running,
             ..StandInPlacement::default()

@@ -1,5 +1,5 @@
-//! The placement in the header of an override file, by which sidecar recognises the file and
-//! repeats its decisions.
+//! The *placement* records which services run on this host, and the other decisions of a run. It is
+//! stored in the override file's header, which also identifies the file as sidecar's.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +23,8 @@ const PLACEMENT_PREFIX: &str = "# sidecar-compose-1: ";
 pub struct Placement {
     pub project: String,
     /// Whether the override file sets the project's name, so that plain Compose acts on this
-    /// project. Only a directory of `sidecar up` is known to belong to a single project.
+    /// project. That is only safe in a directory uploaded by `sidecar up`, which is known to belong
+    /// to a single project.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub sets_name: bool,
     /// The directory of the first Compose file, which `sidecar up` must be able to find even after
@@ -35,7 +36,8 @@ pub struct Placement {
     pub files: Vec<String>,
     /// Services that the user has named.
     pub services: BTreeSet<String>,
-    /// Services by which other hosts recognise the project.
+    /// Service names that are announced to the cluster, so that other hosts can tell this project
+    /// from another with the same name.
     pub announced: BTreeSet<String>,
     /// Services with a stand-in beside them: those that have a caller here, or had one.
     pub doubled: BTreeSet<String>,
@@ -62,8 +64,8 @@ pub struct Placement {
     /// Whether the last containers showed that the user passes the override file in each Compose
     /// command.
     pub is_passed: bool,
-    /// Whether `COMPOSE_FILE` or `sidecar deploy` passed the override file for the current
-    /// containers, which then say nothing about the user's next command.
+    /// Whether the current containers got the override file through `COMPOSE_FILE` or `sidecar
+    /// deploy`. If so, they do not show whether the user's next Compose command will pass it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub was_listed: bool,
     /// Named services that the Compose file lacks now, as after a rollback. They are chosen again

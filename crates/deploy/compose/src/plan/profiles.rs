@@ -1,10 +1,13 @@
 //! Decides the role of services in Compose profiles. Does no I/O.
 //!
-//! | service | on a host that has not named it |
+//! On a host where the user has not named such a service, it gets the following:
+//!
+//! | kind of service | what the host runs |
 //! |---|---|
-//! | active: switched on, required, or seen running | a stand-in, like any other |
-//! | superseded by another service with its name | no container |
-//! | a command, such as a backup | a tool, with its own program; or a message, if it needs something of another host |
+//! | active: enabled, required, or seen running | a stand-in, as for any remote service |
+//! | superseded by another service with its hostname | no container |
+//! | a one-off command, such as a backup | the service itself (a *tool*) |
+//! | a one-off command that needs another host | a container that prints which host to use |
 //! | any other | a stand-in in the same profiles |
 
 use std::collections::BTreeSet;
@@ -42,7 +45,8 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Completes the advice "use a host that runs" for a service without a container here.
+    /// Returns the end of the message "use a host that runs …", for a service that has no container
+    /// on this host.
     pub fn host_hint(&self, name: &str) -> String {
         let project = self.project;
         let needed = self.remote_tools.get(name).copied().unwrap_or(name);
@@ -73,7 +77,7 @@ impl<'a> Plan<'a> {
     /// containers of active services.
     fn was_active(&self, name: &str) -> bool {
         let stand_in = self.previous.stand_ins.get(name);
-        // A running container with link targets may be a tool, so it does not count.
+        // A running container with link aliases does not count, because it may be a one-off tool.
         let has_container = self.container(name).is_some_and(|container| {
             container.is_running
                 && (container.is_stand_in

@@ -264,7 +264,8 @@ impl Project {
         self.is_other_command(name) && !self.services[name].has_check()
     }
 
-    /// Whether a service runs a different command in a sibling's image, and nothing calls it.
+    /// Whether a service shares its image with another service but overrides the command, and
+    /// nothing calls it. That is typical of a worker.
     fn is_other_command(&self, name: &str) -> bool {
         self.has_sibling(name) && !self.services[name].command.is_null() && !self.is_called(name)
     }
@@ -571,7 +572,8 @@ impl ComposeService {
             .find(|mount| mount.real_source.as_ref() == Some(source))
     }
 
-    /// The first mount with data that lies below the source code of another service.
+    /// Returns this service's first data mount that lies inside a directory which `other` mounts as
+    /// source code.
     pub fn data_in_source_of(&self, other: &Self) -> Option<&ServiceMount> {
         self.volumes.iter().find(|inner| {
             let mut outer = other.volumes.iter();

@@ -33,7 +33,8 @@ pub struct SavedContainer {
 impl SavedContainer {
     /// Describes a stopped container, and scans its bind mounts.
     pub fn from_container(mut container: LocalContainer) -> Self {
-        // Any other value may be a secret that happens to begin with a slash.
+        // Save only variables that point into a data mount. Any other value may be a secret that
+        // happens to begin with a slash.
         container
             .path_variables
             .retain(|(_, path)| container.records.iter().any(|record| record.contains(path)));

@@ -41,8 +41,8 @@ impl Project {
             .zip(contents)
             .filter(|(_, contents)| !contents.is_empty())
         {
-            // Keep the checksum out of `labels`: stand-ins copy those, and need not change with the
-            // files.
+            // Keep the checksum out of `labels`. Stand-ins copy their service's labels, and should
+            // not be recreated when its files change.
             let checksum = format!("{:016x}", sys::fnv1a(contents.bytes()));
             service
                 .added_labels

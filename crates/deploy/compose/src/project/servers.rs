@@ -1,4 +1,4 @@
-//! What the data rule knows about specific server images.
+//! Knowledge about specific server images, such as Redis, that the data-loss checks use.
 
 use crate::project::ComposeService;
 

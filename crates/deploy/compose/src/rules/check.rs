@@ -7,7 +7,8 @@ use sys::text::format_list_up_to;
 
 use crate::options::DeployOptions;
 
-/// Maximum number of hosts or services listed in a check's sentence in version 0.4.0.
+/// Maximum number of hosts or services in the sentence by which version 0.4.0 identifies an
+/// overridden check.
 const LEGACY_NAMES_MAX: usize = 8;
 
 /// A reason to refuse a plan, or to warn. As JSON it is a [`Problem`] with one more key, which

@@ -1,8 +1,10 @@
-//! The data rule: a service never starts without its existing data, and its data has one host.
+//! The *data rule*: a service never starts without its existing data, and that data lives on one
+//! host.
 //!
-//! [`apply`] is the only place that decides. `sidecar up` calls it with the facts of all hosts,
-//! which may not know each other yet. `sidecar compose` and `deploy` call it with those of their
-//! own host, whose risks cover what the agent knows of the others.
+//! Only [`apply`] makes this decision. `sidecar up` calls it with the facts of all hosts, which may
+//! not be in one cluster yet. `sidecar compose` and `sidecar deploy` call it with the facts of
+//! their own host only. Those facts include the risks that follow from what the agent knows about
+//! the other hosts.
 
 use problem::Problem;
 use serde::{Deserialize, Serialize};
@@ -31,7 +33,7 @@ pub struct HostFacts<'a> {
     pub display_name: &'a str,
     pub member: &'a str,
     pub data: DataState,
-    /// The member that this host knows as the home of the service.
+    /// The cluster member that, according to this host, holds the service's data.
     pub home: Option<&'a str>,
     /// Whether the service is placed on this host before the run. `is_target` is the same for after
     /// the run.
@@ -54,8 +56,8 @@ pub enum CopyMode {
 #[derive(Debug, Default)]
 pub struct Decision {
     pub failed_checks: Vec<FailedCheck>,
-    /// The host indices of the old and the new home. A forced move copies nothing, but must not
-    /// leave two homes either.
+    /// The indices of the hosts that hold the service's data before and after the run. This is also
+    /// set for a forced move, which copies nothing but must still leave only one home.
     pub change_of_home: Option<(usize, usize)>,
     /// A conflict between hosts. The facts of a single host never produce one.
     pub conflict: Option<PlacementConflict>,
@@ -143,8 +145,8 @@ pub fn redirected_by_image(
     FailedCheck::data_at_risk(service, problem)
 }
 
-/// Fails if the service's home is not part of this run. A target host that has not joined yet
-/// cannot know that itself.
+/// Fails if the host that holds the service's data is not part of this run. The target host cannot
+/// detect that itself if it has not joined the cluster yet.
 fn check_home_in_run(
     name: &str,
     hosts: &[HostFacts<'_>],

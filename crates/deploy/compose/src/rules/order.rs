@@ -1,8 +1,8 @@
 //! The order in which services are deployed, on one host and across hosts.
 //!
-//! A service follows its `depends_on`. Jobs come as early as that allows, so that little has been
-//! replaced when one fails. Callees come before their callers, as far as the callers' settings name
-//! them.
+//! A service is deployed after the services in its `depends_on`. Jobs run as early as their
+//! dependencies allow, so that few services have been replaced if a job fails. A service is also
+//! deployed before its callers, if their variables or command mention it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -123,8 +123,8 @@ impl<'a> DependencyGraph<'a> {
         }
     }
 
-    /// The services that come before unrelated work: the goals, such as jobs, and everything that
-    /// they need.
+    /// Returns the services to deploy before all unrelated work: those that `is_goal` selects, such
+    /// as jobs, and everything that they need.
     pub fn priority_services(
         &self,
         open: &[PendingWork<'_>],

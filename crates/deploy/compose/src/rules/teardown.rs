@@ -104,7 +104,8 @@ impl VolumeDeclarations {
             .iter()
             .filter(|(_, declared)| declared.is_external)
         {
-            // The volume that the key had before it became external is kept too, as in Compose.
+            // If a volume was changed to `external`, also keep the volume that Compose created for
+            // the same key before, as Compose does.
             if declared.has_name(project, key, volume.name)
                 || volume.name == format!("{project}_{key}")
             {

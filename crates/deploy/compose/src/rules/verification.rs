@@ -148,8 +148,8 @@ impl<'a> Verification<'a> {
                     .iter()
                     .filter(|other| other.service == status.service);
                 let calls = sum_calls(same.filter_map(|other| other.calls));
-                // The errors of an earlier step may be those of a dependency that a later step has
-                // replaced.
+                // Errors of a service from an earlier step may have been caused by a dependency
+                // that a later step has since replaced.
                 let is_own_fault =
                     matches!(self.scope, VerificationScope::Peers(_)) || waited >= RECOVERY_TIMEOUT;
                 match ErrorRateVerdict::from_calls(calls) {

@@ -1,11 +1,12 @@
-//! The health check of a stand-in.
+//! The Docker health check of a stand-in.
 //!
 //! Docker starts a process for each check, which costs far more than everything else a stand-in
-//! does. So a check blocks until the state changes. The first change is that the service becomes
-//! routable: until then the container is `starting`, and `depends_on` waits.
+//! does. To keep checks rare, each one blocks until the service's state changes. The first check
+//! returns when the service becomes routable. Until then the container is `starting`, and
+//! `depends_on` waits.
 //!
-//! The stand-in cannot see whether Docker received a result or failed to start a check, so it also
-//! repeats the state periodically.
+//! The stand-in cannot see whether Docker received a result or failed to start a check. So it also
+//! replies periodically while the state is unchanged.
 
 use std::{
     io::{self, Read as _},

@@ -5,8 +5,9 @@
 //! `sidecar compose` writes this command line into files that survive upgrades, so it must stay as
 //! stable as the protocol messages.
 //!
-//! While another service with one of its aliases serves the same port, the port refuses clients
-//! instead of holding them, so that they try the alias's next address.
+//! A *partner* is another service with one of the same hostnames. Normally, clients wait at a port
+//! while its service is unavailable. If a partner serves the same port, they are refused instead,
+//! so that they try the hostname's next IP address.
 
 mod forwarder;
 mod health;
@@ -37,7 +38,8 @@ use self::sockets::Sockets;
 /// The subcommand of a stand-in. `CHECK_COMMAND` is that of its health check.
 pub(crate) const COMMAND: &str = "stand-in";
 pub(crate) const CHECK_COMMAND: &str = "stand-in-check";
-/// The subcommand that replaces a job which a guest skips.
+/// The subcommand that runs in place of a cluster job on a guest machine, which must skip such
+/// jobs.
 pub(crate) const JOB_COMMAND: &str = "stand-in-job";
 /// The subcommand of a container that waits for a job's lock.
 pub(crate) const LOCK_COMMAND: &str = "stand-in-lock";
@@ -162,8 +164,8 @@ struct StandIn<'a> {
     sockets: Sockets,
     /// Connection to the latest proxy.
     channel: Option<StandInChannel>,
-    /// Connections to earlier proxies that are still running. They close their clients when these
-    /// connections close.
+    /// Connections to earlier proxy processes that are still running. They are kept open, because
+    /// such a proxy drops its clients when its connection closes.
     former_channels: Vec<StandInChannel>,
     /// How long the stand-in has been without a proxy.
     waited: Duration,

@@ -34,7 +34,8 @@ impl Sockets {
     pub(super) fn restore(&mut self) {
         let earlier = std::fs::read_to_string(PORTS_FILE).unwrap_or_default();
         for port in earlier.lines().filter_map(parse_port) {
-            // The proxy reports a failure if the service still has the port.
+            // Ignore failure: if the service still has this port, the proxy requests it again and
+            // reports the error.
             let _ = self.get(port);
         }
     }

@@ -1,8 +1,8 @@
-//! Preserves the IP addresses that a service's neighbours may have cached.
+//! Gives a service's new containers the old IP addresses, which its direct callers may have cached.
 //!
-//! Docker gives a new container the lowest free address, and does not accept a requested address in
-//! a network without a configured subnet. So placeholders occupy the free addresses below the old
-//! container's.
+//! Docker gives a new container the lowest free address. It does not accept a requested address in
+//! a network without a configured subnet. So *placeholder* containers temporarily occupy all free
+//! addresses below the old container's.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -47,7 +47,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         outcome
     }
 
-    /// Records the addresses that the services have among these containers.
+    /// Stores the IP addresses of these containers in the release record, by service.
     pub(super) fn record_addresses(&self, containers: &[LocalContainer]) {
         let mut present = BTreeMap::<_, Vec<IpAddr>>::new();
         for container in containers {

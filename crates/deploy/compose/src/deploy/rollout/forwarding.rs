@@ -1,9 +1,9 @@
-//! Keeps the IP addresses of temporary containers working after those are removed.
+//! Keeps the IP addresses of temporary containers working after those containers are removed.
 //!
-//! Docker's DNS has returned these addresses, and a neighbour may cache them for ten minutes, as
-//! nginx does with a `resolver`. So a forwarder takes over each one, whether or not the deploy
-//! succeeded. The next deploy's temporary containers reuse the addresses, so repeated deploys need
-//! no additional ones.
+//! Docker's DNS has returned these addresses, and a caller may cache them for ten minutes, as nginx
+//! does with a `resolver`. So a *forwarder* container takes over each address and forwards its
+//! connections to the service, whether or not the deploy succeeded. The next deploy's temporary
+//! containers reuse the same addresses, so repeated deploys do not use up the subnet.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -31,8 +31,9 @@ enum ForwardingOutcome {
 }
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
-    /// Runs the replacement of a service by way of temporary containers. Placeholders must occupy
-    /// the lower addresses meanwhile.
+    /// Runs `replacement`, which uses temporary containers, and then forwards their IP addresses to
+    /// the service. The caller must keep the lower free addresses occupied with placeholder
+    /// containers meanwhile.
     pub(super) async fn forwarding_addresses(
         &self,
         name: &str,

@@ -21,7 +21,8 @@ use crate::{
 
 /// Time for a container without a `healthcheck` to become healthy.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for a dependency on another host, which may be pulling its images.
+/// How long to wait for a dependency on another host to become healthy. That host may still be
+/// pulling its images.
 const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A `healthcheck` interval of at least this length triggers a note about the slow first check.
@@ -201,8 +202,8 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
     ) -> Option<HealthIssue> {
         if has_exited(earlier, container) {
             let reason = self.describe_crash(container).await?;
-            // A renamed service gets no second chance: it replaces a working container that is down
-            // in the meantime.
+            // A renamed service is not allowed to crash and restart, because the working container
+            // that it replaces is down in the meantime.
             let is_successor = !self.is_outdated(container)
                 && self
                     .release

@@ -1,11 +1,15 @@
 //! Executes the steps of a deploy.
 //!
-//! Each step is one `task`, or one per service that it replaces. `replacement` and `job` contain
-//! the sequences of actions. Only `rollback` retires and restores old containers. `health` and
-//! `traffic_watch` check new containers, `addresses` gives them the old IP addresses, and
-//! `forwarding` keeps their temporary addresses working. `routing` makes the requests to the agent.
-//! `verify` rechecks services that already passed, and `newcomers` checks those that move here from
-//! other hosts.
+//! Each step runs as one task, or as one task per replaced service. The modules are:
+//! - `task`: progress output and polling for one task.
+//! - `replacement` and `job`: the actions that replace a service or run a job.
+//! - `rollback`: stops old containers and restores them. No other module does that.
+//! - `health` and `traffic_watch`: check the health and error rate of new containers.
+//! - `addresses`: gives new containers the old IP addresses.
+//! - `forwarding`: keeps the IP addresses of temporary containers working.
+//! - `routing`: makes the requests to the agent.
+//! - `verify`: rechecks services that have already passed.
+//! - `newcomers`: checks services that move here from other hosts.
 
 mod addresses;
 mod forwarding;
@@ -42,7 +46,8 @@ pub struct Rollout<'a, E, A> {
     pub engine: &'a E,
     pub agent: &'a A,
     pub progress: &'a dyn Progress,
-    /// The steps update the outdated containers, the record and the snapshots in here as they run.
+    /// The outdated containers, the release record and the snapshots. The steps update them as they
+    /// run.
     pub changes: RefCell<Changes>,
     /// Set by Ctrl-C. The next wait then fails, which undoes the step.
     pub is_interrupted: &'a Cell<bool>,
@@ -135,7 +140,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             self.begin(&self.release.subject(services), "start");
             self.up(services, RecreatePolicy::ReplaceOutdated).await
         };
-        // In a move, a service and its stand-in take each other's place.
+        // When a service moves between hosts, its container replaces its stand-in or the reverse,
+        // and should get the same IP address.
         let outcome = self.keeping_addresses(services, Box::pin(start)).await;
         for name in services.iter().filter(|name| self.release.is_local(name)) {
             self.warn_of_lost_addresses(name).await;

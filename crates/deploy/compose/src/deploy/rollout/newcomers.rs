@@ -40,7 +40,8 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
         release.services().filter(is_newcomer).collect()
     }
 
-    /// Watches the error rate of newcomers, and of services that moved here with their data.
+    /// Watches the error rate of services that start here while another host serves them, and of
+    /// services that moved here with their data.
     pub(super) async fn watch_newcomers(&self, running: &[LocalContainer]) -> Result<(), Error> {
         let (newcomers, moving) = (
             self.newcomers(),
@@ -55,7 +56,8 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
         Box::pin(self.watch_calls(&watched)).await
     }
 
-    /// Removes the newcomers that did not pass their checks, and adds the outcome to `error`.
+    /// Removes the services that were moving to this host but did not pass their checks. Adds the
+    /// outcome to `error`.
     pub(super) async fn withdraw_newcomers(&self, error: Error) -> Error {
         self.begin_rollback();
         let mut failed = self.newcomers();

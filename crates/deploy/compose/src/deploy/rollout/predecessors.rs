@@ -69,8 +69,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                         .unfinished
                         .entry((*name).to_owned())
                         .or_default();
-                    // The deploy may fail on another host before it checks this service. The agent
-                    // corrects the record as soon as the container listens.
+                    // Record a likely worker as listening on no port now, because the deploy may
+                    // fail on another host before it checks this service. The agent corrects the
+                    // record as soon as the container listens.
                     if self.release.plan.project.may_be_worker(name) {
                         self.record().ports.entry((*name).to_owned()).or_default();
                     }
@@ -99,9 +100,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.store_record().await
     }
 
-    /// Records the services that a failed run has started for the first time, and that listen
-    /// nowhere. The agent would otherwise check a worker at the ports of its image, and report it
-    /// as down.
+    /// Records which services a failed run started for the first time and that listen on no port.
+    /// The agent would otherwise probe such a worker at the ports that its image exposes, and
+    /// report it as down.
     pub(super) async fn record_portless_starts(&self) {
         let unfinished = Vec::from_iter(self.record().unfinished.keys().cloned());
         for name in unfinished {
@@ -135,8 +136,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         }
     }
 
-    /// Records a service's old containers as its predecessors. The predecessors from an unfinished
-    /// run are kept, unless other healthy containers have replaced them.
+    /// Records a service's old containers as its predecessors, which a rollback restores. The
+    /// predecessors from an unfinished run are kept, unless other healthy containers have replaced
+    /// them.
     async fn record_predecessors(&self, name: &str) -> Result<(), Error> {
         let mut old = self.engine.containers(name).await?;
         old.retain(|container| container.is_up() && self.is_outdated(container));

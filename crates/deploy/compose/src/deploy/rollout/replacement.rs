@@ -133,15 +133,15 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             self.record_temporary_addresses(&new);
             new.retain(|container| !self.is_outdated(container));
             if let Err(error) = started {
-                // Prefer to report an exited container: its failure may be why another one could
-                // not join it.
+                // Prefer to report an exited container: its failure may be why another container
+                // could not join its namespaces.
                 new.retain(|container| container.status != ContainerState::Created);
                 self.require_running(&new).await?;
                 return Err(error);
             }
             for container in &mut new {
-                // Count restarts from before the start, since the container may have crashed
-                // already.
+                // Count restarts from the value before the start, since the container may have
+                // crashed already.
                 let earlier = before.iter().find(|earlier| earlier.id == container.id);
                 container.restarts = earlier.map_or(0, |earlier| earlier.restarts);
             }
@@ -161,8 +161,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(new)
     }
 
-    /// Starts the permanent containers, which get the addresses of the old ones. If they fail, the
-    /// temporary ones stay.
+    /// Replaces the temporary containers with permanent ones, which get the IP addresses of the old
+    /// containers. If the permanent containers fail, the temporary ones keep serving.
     async fn reclaim_addresses(&self, name: &str) -> Result<(), Error> {
         self.begin_finishing();
         let containers = self.engine.containers(name).await?;
@@ -210,9 +210,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.tolerate_unconfirmed(self.while_running(&added, self.await_routes(&added)).await)
     }
 
-    /// Gives the new containers the names of the old ones, since a neighbour may call a container
-    /// by a name such as `shop-web-1`. Compose numbers containers by a label, so renaming does not
-    /// affect it.
+    /// Gives the new containers the names of the old ones, since other containers may call them by
+    /// a name such as `shop-web-1`. Renaming does not confuse Compose, which keeps the replica
+    /// number in a label.
     async fn transfer_names(
         &self,
         service: &str,
@@ -266,7 +266,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Tells the user that a service will stop before it is replaced, unless the command already
-    /// said so. Only a stage can find such a service after the first step.
+    /// said so. This only happens in a stage of `sidecar up`, which may discover such a service
+    /// after the deploy has begun.
     fn announce_stop(&self, replacement: &Replacement<'_>) {
         let Some(stage) = &self.release.plan.stage else {
             return;

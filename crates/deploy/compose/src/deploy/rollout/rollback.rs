@@ -1,8 +1,8 @@
-//! Retires old containers, and restores them in a rollback.
+//! Takes old containers out of service, and restores them in a rollback.
 //!
-//! A predecessor is kept until its successor passes: as a container, or as a snapshot if the
-//! container must be removed. So a rollback works wherever the failure happened, and whichever run
-//! retired the predecessor.
+//! An old container (a *predecessor*) is kept until its replacement passes its checks. If the
+//! container itself must be removed, it is kept as a snapshot. So a rollback works after a failure
+//! at any point, even if an earlier run stopped the old container.
 
 use std::{collections::BTreeMap, slice};
 
@@ -24,7 +24,7 @@ use crate::{
 /// connection.
 const PARALLEL_STOPS_MAX: usize = 50;
 
-/// Whether a retired predecessor gets a snapshot.
+/// Whether to snapshot an old container after stopping it, so that a rollback can recreate it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TakeSnapshot {
     Yes,
@@ -92,7 +92,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     async fn stop(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         let mut running = containers.to_vec();
         running.retain(|container| container.is_running);
-        // Stop in reverse order, so that containers stop before the service that they join.
+        // Stop in reverse order, so that a container stops before the service whose namespaces or
+        // volumes it shares.
         let services = running
             .chunk_by(|one, other| one.service == other.service)
             .rev();
@@ -151,7 +152,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.remove(containers).await
     }
 
-    /// Frees the port, the data or the name of a service that the project no longer has.
+    /// Stops an orphan (a service removed from the Compose file) to free its port, data or
+    /// container name.
     pub(super) async fn retire_orphan(&self, name: &str) -> Result<(), Error> {
         let containers = self.engine.containers(name).await?;
         if !containers
@@ -232,7 +234,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         ))
     }
 
-    /// Restores the retired orphans, and adds the outcome to `error`.
+    /// Restores the stopped containers of services that were removed from the Compose file, and
+    /// adds the outcome to `error`.
     pub(super) async fn restore_orphans(&self, mut error: Error) -> Error {
         self.begin_rollback();
         let unfinished: Vec<_> = self.record().unfinished.keys().cloned().collect();
@@ -247,7 +250,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         error
     }
 
-    /// Returns `None` if the orphan is gone, or has a successor that has passed.
+    /// Restores a service that was removed from the Compose file. Returns `None` if its containers
+    /// are gone, or if the service that replaces it has passed its checks.
     async fn restore_orphan(&self, name: &str) -> Result<Option<String>, Error> {
         let old = self.predecessors(&[name], &self.engine.containers(name).await?);
         let services: Vec<_> = self.release.services().collect();
@@ -361,9 +365,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(started)
     }
 
-    /// Recreates the predecessors from their images. A process that was killed on stop leaves its
-    /// PID file, and may only start in a fresh container. This is only the fallback, because the
-    /// new container lacks the secrets that Compose copied into the old one.
+    /// Recreates the old containers from their original images. A process that was killed leaves
+    /// its PID file behind, and may then only start in a fresh container. This is only a fallback,
+    /// because the fresh container lacks the secrets that Compose copied into the old one.
     async fn restart_from_image(
         &self,
         mut stopped: Vec<Predecessor>,

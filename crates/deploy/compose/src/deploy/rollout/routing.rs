@@ -1,4 +1,5 @@
-//! The requests to the agent: drains, holds, confirmations of all hosts, and locks.
+//! A rollout's requests to the agent: draining instances, withholding traffic from new ones (a
+//! *hold*), waiting for all hosts to confirm a route, and taking deploy locks.
 
 use std::time::Duration;
 
@@ -37,7 +38,7 @@ const LAST_REQUESTS_TIMEOUT_MAX: Duration = Duration::from_secs(20);
 const CALLS_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// Extra lifetime of a drain. Drains expire on their own, since this command may be killed.
 const DRAIN_MARGIN: Duration = Duration::from_secs(30);
-/// Interval at which holds and locks are renewed.
+/// Interval at which traffic holds and deploy locks are renewed, so that they do not expire.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
@@ -166,7 +167,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(outcome)
     }
 
-    /// Like [`Task::with_traffic_held`], but leaves the holds in force for the next step.
+    /// Like [`Task::with_traffic_held`], but keeps withholding traffic after `task` succeeds, for
+    /// the next step.
     pub(super) async fn with_holds<T>(
         &self,
         services: &[&str],
@@ -347,8 +349,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 .any(|other| other.hostname != *host && other.is_alive())
     }
 
-    /// Whether an instance can take the calls of one on this host. A copy of data on another host
-    /// cannot.
+    /// Whether `instance` can take over the traffic of an instance on this host. A stateful
+    /// instance on another host cannot, because it has its own copy of the data.
     fn can_take_over(&self, instance: &Instance) -> bool {
         let is_here = instance.hostname == self.release.plan.cluster.hostname;
         let is_stateful = instance.project.as_ref().is_some_and(|part| part.data);

@@ -119,8 +119,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             for container in of_service {
                 let own = sum_calls(new.iter().filter(|one| one.id == container.id).map(count));
                 tally.total += own.total;
-                // A version may fail on one host alone, and under light traffic only all hosts
-                // together have enough calls.
+                // Evaluate this host's calls, since a version may fail on one host alone. Also
+                // evaluate the sum over all hosts, since under light traffic no single host has
+                // enough calls.
                 for calls in [own, sum_calls(new.iter().map(count))] {
                     match ErrorRateVerdict::from_calls(calls) {
                         ErrorRateVerdict::Failing => {

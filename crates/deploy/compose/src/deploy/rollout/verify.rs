@@ -36,8 +36,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         .await;
     }
 
-    /// How a service ran before this deploy. Without the agent's record, a predecessor counts as
-    /// steady.
+    /// Returns how a service ran before this deploy. If the agent has no record of that, a service
+    /// with an old container is assumed to have run steadily.
     pub(super) async fn baseline(&self, service: &str) -> Baseline {
         let mut statuses = Vec::new();
         if self.rollout.is_tracked {
@@ -55,7 +55,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         }
     }
 
-    /// Ends a run whose steps have succeeded. After a stage, `sidecar up` checks all hosts itself.
+    /// Finishes a run whose steps have all succeeded. A stage of `sidecar up` skips the final
+    /// check, because `up` checks all hosts itself.
     pub(super) async fn conclude(&self) -> Result<(), Error> {
         let Some(stage) = self.changes().stage.clone() else {
             self.report_event(DeployEvent::Finished).await;
