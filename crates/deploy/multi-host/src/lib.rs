@@ -1,10 +1,16 @@
-//! `sidecar up` and `down`: one Compose project on several hosts. The crate `compose` handles each
-//! host, and `client` has the flags and the output.
+//! `sidecar up` and `sidecar down`: one Compose project on several hosts. The `compose` crate does
+//! the work on each host, and the `cli` crate has the flags and the output.
 //!
-//! The laptop reads the `project`, and opens a `session` on each host (`transport`). The hosts
-//! respond with facts (`messages`), from which `plan` derives errors, moves and an order. `run`
-//! sends the requests. `name` stops a command from acting on the wrong project. The laptop stores
-//! nothing, so any run can repair an earlier one.
+//! The modules are:
+//! - `project`: reads the project on the user's machine (the *laptop*).
+//! - `transport`: opens an SSH connection to each host.
+//! - `session`: responds to the laptop's requests on a host.
+//! - `messages`: defines those requests and responses.
+//! - `plan`: derives errors, data moves and the order of steps from the responses.
+//! - `run`: sends the requests.
+//! - `name`: stops a command from acting on the wrong project.
+//!
+//! The laptop stores nothing, so any run can repair an earlier one.
 
 pub mod messages;
 pub mod name;

@@ -130,8 +130,8 @@ pub(crate) fn reword_force(report: &mut HostReport, advice: FixWording) {
     }
 }
 
-/// Converts a check from version 0.6.0. There, only data checks have a bare service name as their
-/// subject, and all of them recommend a label.
+/// Converts a failed check from a host with version 0.6.0. In that version, only data checks have a
+/// bare service name as their subject, and all of them recommend the label `SidecarData=false`.
 fn upgrade_check(FailedCheck { id, problem }: &mut FailedCheck) {
     if !problem.subject.is_empty() && !problem.subject.contains('/') {
         id.code = CheckCode::DataAtRisk;

@@ -62,7 +62,7 @@ pub struct SessionOptions {
 pub enum Request {
     /// Returns a [`HostDescription`], which is also the first message of a session.
     Describe,
-    /// Waits for other runs to finish. Returns whether there was one.
+    /// Takes the project's lock, waiting for other runs to finish. Returns whether it had to wait.
     Lock,
     /// Returns the paths whose content the host lacks. The laptop then sends a stream for each, and
     /// gets a second response.
@@ -80,16 +80,16 @@ pub enum Request {
     Release(StageRequest),
     /// Ends a run that has succeeded on all hosts. The stage runs only if the host has new files.
     Finish(StageRequest),
-    /// Measures a mount. Returns an [`DiskUsage`].
+    /// Measures a mount. Returns a [`DiskUsage`].
     Measure(DataMount),
-    /// Stops these services. Those that still have their home here start again when the session
-    /// ends.
+    /// Stops these services for a data move. When the session ends, those whose data has not been
+    /// handed over to another host start again.
     Stop(Vec<String>),
     /// Streams a mount's contents to the laptop, and then returns their checksum.
     Send(DataMount),
     /// Fills a mount from the stream that follows. Returns the checksum.
     Receive(DataMount),
-    /// Makes the named member the home of the stopped services.
+    /// Records the named member as the new home (data holder) of the stopped services.
     MoveHome(String),
     /// Runs `docker compose logs` with these flags and services.
     Logs(Vec<String>, Vec<String>),
@@ -125,11 +125,11 @@ pub enum Request {
         revision: ProjectRevision,
         hosts: Vec<String>,
     },
-    /// Answers with a [`ServiceStatus`](deploy_state::ServiceStatus) for each service.
+    /// Returns a [`ServiceStatus`](deploy_state::ServiceStatus) for each service.
     Compare,
     /// Returns the last log lines of the container with this ID, with secrets masked.
     LastLines(String),
-    /// Returns a [`Digest`] of a mount's files.
+    /// Returns a [`MountDigest`] of a mount's files.
     Digest(DataMount),
     /// Returns the [`ImageHistory`] of these variables.
     ImageHistory(Vec<String>),
@@ -212,8 +212,8 @@ pub struct Container {
 #[serde(default)]
 pub struct HostReport {
     pub services: Vec<Service>,
-    /// The mounts inside the project directory, for the rule on files and for laptops with version
-    /// 0.6.0.
+    /// The mounts inside the project directory. Used to decide which files an upload may change,
+    /// and by laptops with version 0.6.0.
     pub mounts: Vec<ProjectMount>,
     pub inputs: Vec<MountInput>,
     /// The sent files that the run deletes.
@@ -267,9 +267,10 @@ pub struct Service {
     /// The services with which it shares files or a namespace.
     pub shares: Vec<String>,
     pub data: DataState,
-    /// The name of the member that is its home.
+    /// The name of the cluster member that holds the service's data.
     pub home: Option<String>,
-    /// Where this host has its data, if that is [`Data::Here`]; otherwise where it would have it.
+    /// The mounts with the service's data on this host. Unless its state is [`DataState::Here`],
+    /// these are the mounts that would get the data.
     #[serde(rename = "places")]
     pub data_mounts: Vec<DataMount>,
 }
@@ -377,7 +378,8 @@ pub struct MountDigest {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DiskUsage {
-    /// Whether the mount source has anything but files of the project and an unfinished copy.
+    /// Whether the mount source has data, not counting project files or a copy left by an
+    /// unfinished move.
     pub has_data: bool,
     /// Whether the mount source has files, all of which come from the project.
     pub is_of_project: bool,
@@ -461,9 +463,11 @@ pub struct Teardown {
     pub volumes: Vec<String>,
     /// Where the services mount volumes.
     pub mounts: Vec<DataMount>,
-    /// The services whose home is forgotten, by their names in the cluster.
+    /// The cluster-wide names of the services for which the cluster will forget the data home (the
+    /// host that holds their data).
     pub homes: Vec<String>,
-    /// The members that run a service of the project, or whose home would have to be forgotten.
+    /// The cluster members that run a service of the project, or hold data whose home record would
+    /// have to be removed.
     pub members: Vec<String>,
     /// Warnings that say what is not removed, and why.
     pub warnings: Vec<Problem>,

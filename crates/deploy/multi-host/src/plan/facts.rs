@@ -105,7 +105,7 @@ impl Host {
         self.service(name).is_some_and(|service| service.is_local)
     }
 
-    /// The inputs of the services that this run deploys on the host.
+    /// Returns the mounts, secrets and configs of the services that this run deploys on the host.
     pub(crate) fn inputs(&self, options: &UpOptions) -> impl Iterator<Item = &MountInput> {
         let is_deployed = |name: &str| {
             self.service(name).is_some_and(|service| {

@@ -1,7 +1,8 @@
-//! The files that a service reads from its host. A new host needs them too, or its containers would
-//! serve from an empty directory.
+//! Plans copies of *inputs*: the mounts, secrets and configs that a service reads from its host. A
+//! new host needs these files too, or its containers would serve from an empty directory.
 //!
-//! The data rule covers the mounts in which services store data. This module covers all others.
+//! Mounts in which services store data are handled by the data rule (`compose::rules::data`). This
+//! module covers all others.
 
 use compose::rules::{DataState, FailedCheck};
 use problem::{Error, Problem};
@@ -23,7 +24,8 @@ pub struct InputCopy {
     pub transfer: Transfer,
 }
 
-/// An input of a service on the host that is to run it, and on a host that has files for it now.
+/// One mount, secret or config of a service, as seen on two hosts: the one that will run the
+/// service, and one that has the files now.
 struct InputPair<'a> {
     hosts: &'a [Host],
     from: usize,
@@ -41,7 +43,7 @@ enum InputAction {
     Warning(&'static str),
 }
 
-/// Finds another host where the service has files for this input that did not come from the
+/// Finds another host on which this mount, secret or config has files that did not come from the
 /// checkout.
 pub(crate) fn find_origin<'a>(
     hosts: &'a [Host],
@@ -128,7 +130,8 @@ pub(super) fn plan(
                     }
                     copies.push(pair.copy());
                 }
-                // The writer runs on this host too, so the data rule decides which files are here.
+                // The service that writes these files runs on this host too, so the checks of its
+                // data already decide which files are here.
                 Some(_) if has_local_writer => {}
                 Some(InputAction::Warning(relation)) => failed.push(pair.warning(relation).into()),
                 Some(InputAction::Copy | InputAction::Move) => {

@@ -1,10 +1,15 @@
 //! The decisions of `sidecar up`, based on the facts of all hosts. Does no I/O.
 //!
-//! `membership` finds the hosts that must join, `placement` finds errors in the list of hosts, and
-//! `variables` finds variables that a host lacks. `data` decides what is moved or copied, using
-//! `mounts`, `inputs`, `moves` and `conflicts`. `schedule` orders the steps. `already_failing`
-//! tracks failures that must not block other services, and `rollback` the moves that a failure
-//! undoes. `versions` builds the command that returns to an earlier deploy.
+//! The main modules are:
+//! - `membership`: finds the hosts that must join the cluster.
+//! - `placement`: finds errors in the assignment of services to hosts.
+//! - `variables`: finds variables that a host lacks.
+//! - `data`: decides which data is moved or copied, with the help of the modules `mounts`,
+//!   `inputs`, `moves` and `conflicts`.
+//! - `schedule`: orders the steps.
+//! - `already_failing`: keeps services that failed before the deploy from blocking others.
+//! - `rollback`: finds the data moves to undo after a failure.
+//! - `versions`: builds the command that returns to an earlier deploy.
 
 pub mod already_failing;
 mod conflicts;

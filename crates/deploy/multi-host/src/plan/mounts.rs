@@ -28,7 +28,8 @@ enum MountClass {
     /// The host lacks a configuration file that is mounted without `:ro`, and mistakes the path for
     /// a data directory.
     MissingFile,
-    /// The host sees the same files as the service's home, and mistakes them for a second copy.
+    /// The host shares storage with the host that holds the service's data, and mistakes those
+    /// files for a second copy.
     SharedStorage,
 }
 
@@ -132,8 +133,8 @@ fn shares_storage_with_home(
     home != host && !mounts.is_empty() && mounts.iter().all(is_shared_or_empty)
 }
 
-/// The services with a data directory that contains an input, as `./storage` contains
-/// `./storage/public`.
+/// Returns the services whose data directory contains the source of this mount, as `./storage`
+/// contains `./storage/public`.
 pub(super) fn writers<'a>(hosts: &'a [Host], input: &MountInput) -> Vec<&'a str> {
     let mut writers = Vec::new();
     for host in hosts {

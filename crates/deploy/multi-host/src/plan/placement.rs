@@ -221,8 +221,9 @@ pub fn unlisted_hosts_warning(hosts: &[Host], project: &str) -> Option<Problem> 
     })
 }
 
-/// Reports stateful services that would start empty. Hosts that never joined the old server mistake
-/// its replacement for a first deploy, so only the flags show that the user expects data.
+/// Reports stateful services that would start without data. If the old server is gone and the other
+/// hosts never joined it, its replacement looks like a first deploy. Only the command's flags then
+/// show that the user expects existing data.
 pub fn check_empty_starts(hosts: &[Host], options: &UpOptions) -> Vec<Problem> {
     let is_new =
         |host: &Host| host.description.members.len() <= 1 && host.description.services.is_empty();

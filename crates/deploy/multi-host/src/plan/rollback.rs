@@ -10,8 +10,8 @@ use super::{facts::Host, moves::Move, schedule::RunStep};
 #[derive(Debug)]
 pub struct FailedRun<'a> {
     pub completed: &'a [RunStep],
-    /// The step that failed, or `None` if a check between two steps did. A failed stage has still
-    /// stored its placement; a failed move undoes itself.
+    /// The step that failed, or `None` if a check between two steps failed. A failed stage has
+    /// already stored its list of services on the host, whereas a failed data move undoes itself.
     pub failed: Option<&'a RunStep>,
 }
 

@@ -2,14 +2,17 @@
 //! the services.
 //!
 //! A running service is replaced on one host at a time. A service that runs nowhere starts on all
-//! its hosts at once, and its health is checked as late as possible, since it may depend on a later
-//! start. Nothing is removed until everything else has passed.
+//! its hosts at once. Its health is checked as late as possible, since it may depend on a service
+//! that starts later. Nothing is removed until everything else has passed.
 //!
-//! A service that moves with its data is down until it starts on its new host. So that host starts
-//! its stand-ins before the move, and the service before all unrelated work. Its health check
-//! follows at once, while the old container still exists for a rollback. That requires its callees
-//! to be reachable, which they are not while plain Compose runs them. In that case, moved services
-//! start together and are checked late, like any first start.
+//! A service that moves with its data is down until it starts on its new host. To keep that time
+//! short, the new host starts its stand-ins before the move, and starts the service before any
+//! unrelated work. The service's health is checked at once, while the old container still exists
+//! for a rollback.
+//!
+//! That early check needs the services that it calls to be reachable from the new host. They are
+//! not if plain Compose still runs them. In that case the moved services start together and are
+//! checked late, like a first start.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -85,7 +88,8 @@ pub fn steps(hosts: &[Host], moves: &[Move], options: &UpOptions) -> Vec<RunStep
             scheduler.check_moves(&open);
         }
     }
-    // A forced move back to a copy that still runs has no task.
+    // A forced move back to a host on which the service still runs has nothing to start, so no task
+    // has scheduled it.
     scheduler
         .steps
         .extend(scheduler.open_moves.drain(..).cloned().map(RunStep::Move));
@@ -225,8 +229,9 @@ impl<'a> Scheduler<'a> {
         self.steps.push(RunStep::Move(planned.clone()));
     }
 
-    /// Adds a stage that starts only stand-ins, unless an earlier one has done so. A host that has
-    /// an old copy of the data is left as it is until the move has settled which copy counts.
+    /// Adds a stage that starts only the stand-ins on the new host, unless an earlier stage has
+    /// done so. A host with an old copy of the data is skipped until the move has decided which
+    /// copy is current.
     fn prepare_new_host(&mut self, planned: &Move) {
         let host = &self.hosts[planned.to];
         let has_old_copy = planned

@@ -185,7 +185,7 @@ impl<'a> VersionInputs<'a> {
         if let Some(value) = latest.and_then(|deploy| deploy.image_variables.get(variable)) {
             return Some(value);
         }
-        // A host that was added later has got the same value with a later commit.
+        // A host that was added later may have recorded the same value under a later commit.
         let sources = BTreeSet::from_iter(
             self.hosts
                 .iter()

@@ -48,8 +48,8 @@ impl Checkout {
         let mut tracked = BTreeSet::new();
         tracked.extend(git::tracked(&root)?);
         let mut ignored = Vec::new();
-        // The repository of a home directory may ignore the whole project, which then counts as one
-        // without Git.
+        // If the enclosing repository ignores the whole project, as one in a home directory may,
+        // treat the project as not being in Git.
         if tracked.is_empty() && git::is_in_repository(&root) && !git::untracked(&root)?.is_empty()
         {
             ignored = git::ignored(&root)?;
@@ -310,8 +310,8 @@ impl Checkout {
         path == self.settings.file_name || (path.contains("compose.") && is_override())
     }
 
-    /// Before the first `git add`, an ignored path is sent only if the project names it as an
-    /// input.
+    /// Whether a Git-ignored path must be uploaded because the project refers to it. This applies
+    /// in a repository that tracks no files yet.
     fn is_required(&self, ignored: &str) -> bool {
         let References { binds, builds, .. } = &self.references;
         let mounted = binds

@@ -1,6 +1,11 @@
-//! The project on the user's machine, read without Docker: its `settings`, the `references` of its
-//! Compose files with their `variables` and `builds`, the `checkout` with the files to send, and
-//! the `unsent` ones.
+//! Reads the project on the user's machine, without Docker.
+//!
+//! The main modules are:
+//! - `settings`: parses `sidecar.yaml`.
+//! - `references`: finds the files and variables that the Compose files refer to, with the help of
+//!   the modules `variables` and `builds`.
+//! - `checkout`: lists the files to upload.
+//! - `unsent`: finds files that Compose would use but that are not uploaded.
 
 mod builds;
 pub mod checkout;

@@ -65,7 +65,8 @@ pub struct Settings {
     text: String,
 }
 
-/// Returns what to do for a variable that `environment` rejects; `None` for any other.
+/// Returns the advice for a variable that may not be listed under `environment` in `sidecar.yaml`,
+/// or `None` if it may be listed.
 pub(super) fn forwarding_alternative(variable: &str) -> Option<&'static str> {
     match variable {
         "COMPOSE_PROJECT_NAME" => Some("set `name:` in sidecar.yaml"),

@@ -39,8 +39,9 @@ impl LocalSource {
 }
 
 impl Checkout {
-    /// Finds the local source of an input. Returns `None` for a volume or an absolute path, which
-    /// belong to the host. A host cannot use this to name any other local file.
+    /// Finds the source of a mount, secret or config on the user's machine. Returns `None` for a
+    /// volume or an absolute path, which belong to the host. Only sources that the Compose files
+    /// declare are returned, so a host cannot ask about other local files.
     pub(crate) fn local_source(&self, input: &MountInput) -> Option<LocalSource> {
         if let Some(path) = &input.project_path {
             return self.locate(&resolve_in_project("", path)?);
@@ -175,8 +176,9 @@ impl Checkout {
         unsent
     }
 
-    /// Names the untracked files among these. An included directory stands for its files. Without
-    /// Git, only secrets are special.
+    /// Names the untracked files among these paths, for a message. Files in an included or ignored
+    /// directory are grouped, and only counted if there are many. Without Git, other files are
+    /// named only if they are secrets.
     pub(crate) fn untracked_among(&self, paths: &[String]) -> Vec<String> {
         let (mut titles, mut counts) = (Vec::new(), BTreeMap::<&str, Vec<&String>>::new());
         for path in paths.iter().filter(|path| !self.tracked.contains(*path)) {

@@ -239,7 +239,8 @@ fn all_inputs(hosts: &[Host]) -> impl Iterator<Item = &MountInput> {
     hosts.iter().flat_map(|host| &host.report.inputs)
 }
 
-/// Whether an input is or lies in a mount in which a service of the host stores files.
+/// Whether the source of `input` is at or below a mount in which a service on this host stores
+/// files.
 fn is_filled_by_service(host: &Host, input: &MountInput) -> bool {
     let mut written = host
         .report
@@ -250,7 +251,7 @@ fn is_filled_by_service(host: &Host, input: &MountInput) -> bool {
         || written.any(|other| Path::new(&input.mount.source).starts_with(&other.mount.source))
 }
 
-/// Whether a service already runs with an empty directory in place of an input.
+/// Whether a service already runs with an empty directory in place of this mount's files.
 fn runs_without(hosts: &[Host], MountInput { mount, .. }: &MountInput) -> bool {
     let mut same = all_inputs(hosts)
         .filter(|other| other.mount.service == mount.service && other.mount.target == mount.target);

@@ -1,13 +1,16 @@
-//! The laptop's side of a command: the requests to all `hosts`, in the order that
+//! The laptop's side of a command: it sends requests to the hosts, in the order that
 //! [`plan`](crate::plan) decides.
 //!
-//! `up` has the phases of a deploy. Before any change, `preflight` collects the facts: `files`
-//! uploads the checkout, and `comparison` reports what that leaves out. `moves` copies data and
-//! rolls a move back, and `down` removes a project. A `meter` shows the progress of an upload or a
-//! copy.
-//!
-//! `verify` compares the hosts with their desired state. An `interruption` closes their input,
-//! which they treat as Ctrl-C.
+//! The main modules are:
+//! - `hosts`: the sessions on all hosts.
+//! - `up` and `down`: the phases of `sidecar up` and `sidecar down`.
+//! - `preflight`: collects the facts before anything changes.
+//! - `files`: uploads the checkout.
+//! - `comparison`: reports local files that the upload leaves out.
+//! - `moves`: copies data between hosts, and rolls such a move back.
+//! - `meter`: shows the progress of an upload or a copy.
+//! - `verify`: compares the hosts with their desired state.
+//! - `interruption`: handles Ctrl-C by closing the hosts' input, which they treat as Ctrl-C too.
 
 pub(crate) mod comparison;
 pub mod down;

@@ -44,7 +44,7 @@ impl Storage for Vec<Session> {
     }
 }
 
-/// Stops the services, copies their data, and moves their homes.
+/// Stops the services, copies their data, and records the new host as the holder of that data.
 pub(super) fn run(hosts: &mut Hosts, planned: &Move) -> Result<(), Error> {
     let [from, to] = hosts
         .sessions
@@ -141,7 +141,8 @@ fn copy(
     Ok(())
 }
 
-/// Rolls back the unconfirmed moves, and returns a sentence about each.
+/// Rolls back the data moves whose services have not passed their health checks, and returns a
+/// sentence about each.
 pub(super) fn roll_back(
     hosts: &mut Hosts,
     run: &FailedRun<'_>,

@@ -1,8 +1,8 @@
-//! Handles a move on the old host: stopping the services, handing over their home, and rolling
-//! back.
+//! Handles a data move on the old host: stopping the services, recording the new host as their home
+//! (the holder of their data), and rolling back.
 //!
-//! The old host is the one that records the new home. So whenever the connection ends, it knows
-//! whether to restart its containers.
+//! The old host records the new home itself. So even if the connection is lost, it knows whether
+//! the move took effect or its containers must restart.
 
 use std::time::Duration;
 
@@ -142,7 +142,8 @@ impl Departures {
         Ok(gone)
     }
 
-    /// At the end of a session, starts the services whose home has not moved.
+    /// At the end of a session, restarts the stopped services whose data was not handed over to
+    /// another host.
     pub(super) async fn resume(
         self,
         machine: &SessionContext<impl MemberAgent>,

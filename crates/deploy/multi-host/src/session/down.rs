@@ -96,7 +96,8 @@ impl Down {
         if removes_volumes {
             let homes = agent.homes().await?.homes;
             for home in homes.into_iter().filter(|home| is_own(&home.service)) {
-                // The home on a skipped host stays, like its data.
+                // Keep the home record of a service whose data is on a skipped host, since that
+                // data stays too.
                 teardown
                     .homes
                     .extend((home.host == host.name).then_some(home.service));

@@ -37,7 +37,7 @@ pub(super) struct MountInspector<'a> {
     plan: &'a Plan<'a>,
     installed: ProjectDirectory,
     view: &'a ProjectDirectory,
-    /// The root of the file system in the view.
+    /// The directory in the scratch directory that mirrors the host's `/`.
     view_prefix: PathBuf,
 }
 
@@ -180,7 +180,8 @@ impl<'a> MountInspector<'a> {
         input.host_files = match input.access {
             _ if input.is_missing || self.is_unfinished_copy(input) => HostFiles::None,
             Access::Data => HostFiles::Unknown,
-            // The project directory has the files of all other services.
+            // This mount contains the whole project directory, and with it the files of all other
+            // services.
             _ if self.installed.root.starts_with(&path) => HostFiles::Unknown,
             Access::ReadOnly | Access::Config => self.host_files(&path, input.access),
         };
@@ -268,7 +269,8 @@ impl<'a> MountInspector<'a> {
     /// it still has the uploaded content.
     fn is_from_checkout(&self, name: &str, may_be_written: bool) -> bool {
         let (old, new) = (&self.installed.record, &self.view.record.manifest);
-        // The host keeps these for a checkout that lacks them, so a new host does not get them.
+        // The host keeps files that the checkout lacks or excludes. They are not uploaded, so a new
+        // host would not get them.
         if new.absent.iter().any(|absent| absent == name) || new.excludes(name) {
             return false;
         }

@@ -1,9 +1,9 @@
-//! `sidecar session`: the hidden command that `up`, `down`, `ps`, `logs` and `exec` run on a host.
-//! It responds to [`messages`](crate::messages).
+//! `sidecar session`: the hidden command that `up`, `down`, `ps`, `logs` and `exec` run on a host
+//! over SSH. It responds to the requests in [`messages`](crate::messages), one at a time.
 //!
-//! It works on one request at a time, and blocks meanwhile. The `deployment` runs the `preflight`
-//! checks and each stage in a child process. When the connection ends, that process rolls back its
-//! step, and a service that was stopped for a move starts again (`departure`).
+//! The preflight checks and each deploy stage run in a child process (modules `deployment` and
+//! `preflight`). When the connection ends, the child process rolls back its current step. A service
+//! that was stopped for a data move then starts again (module `departure`).
 
 mod arrival;
 mod backup;
@@ -162,7 +162,8 @@ impl State {
             Request::Begin { revision, hosts } => deployment?.begin(machine, revision, hosts).await,
             Request::Release(request) => deployment?.release(machine, request, inbox).await?,
             Request::Finish(request) => deployment?.finish(machine, &request, inbox).await?,
-            // Without tracking, the agent's record would belong to an earlier deploy.
+            // If the agent did not record this deploy's desired state, its record would describe an
+            // earlier deploy.
             Request::Compare
                 if deployment
                     .as_ref()

@@ -1,8 +1,9 @@
-//! Previews the project as it will be, before any of its files is in place.
+//! Previews the project as it will be after the upload, before any of its files is installed.
 //!
-//! Compose reads it in the view of a scratch directory. The result is written as one file, whose
-//! mounts point to the host's real paths and whose builds point to the uploaded files. So
-//! containers can be compared with it, and images built from it.
+//! Compose reads the project in the *view*: a symlink mirror of the host's file system, with the
+//! new files, inside a scratch directory. The result is written as one Compose file. Its mounts
+//! point to the host's real paths, so existing containers can be compared with it. Its builds point
+//! to the uploaded files, so images can be built from it.
 
 use std::{
     fs,
@@ -20,8 +21,8 @@ use compose::{
 use problem::{Error, Problem};
 use serde_json::Value;
 
-/// Replaces the project in `source`, which was read in the view `directory`, and its files with the
-/// preview. Returns its mounts.
+/// Replaces the project and Compose files in `source` with the preview, and returns the project's
+/// mounts. `directory` is the mirrored project directory in which `source` was read.
 pub(super) fn replace_with_preview(
     scratch: &Path,
     directory: &ProjectDirectory,
@@ -82,8 +83,8 @@ fn rewrite_view_paths(document: &mut Value, scratch: &Path, root: &Path) {
     }
 }
 
-/// Fails for a build that would use what the host happens to have beside the project. The project
-/// was read in the view `directory`.
+/// Fails if a build context lies outside the project, where it would use whatever files the host
+/// happens to have. `directory` is the mirrored project directory in which `project` was read.
 pub(super) fn check_contexts(
     scratch: &Path,
     directory: &ProjectDirectory,

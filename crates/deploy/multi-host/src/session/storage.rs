@@ -94,8 +94,9 @@ pub(super) fn fingerprint(root: &Path) -> io::Result<String> {
     Ok(HEXLOWER.encode(hash.finish().as_ref()))
 }
 
-/// An empty file that shows whether another host mounts the same storage. Comparing inodes would
-/// mistake the clone of a machine for that. The file is deleted on drop.
+/// An empty file that one host creates and another looks for, to find out whether both mount the
+/// same storage. Comparing inode numbers would give a false match for cloned machines. The file is
+/// deleted on drop.
 #[derive(Debug)]
 pub(super) struct StorageProbe {
     pub name: String,
