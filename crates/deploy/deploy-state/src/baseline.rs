@@ -20,18 +20,20 @@ const BOOT_TIME_MAX: Duration = Duration::from_secs(40);
 const RUN_TIME_MARGIN: Duration = Duration::from_secs(2);
 /// A service with a port that exits sooner than this is of little use to its clients.
 const SERVING_TIME_MIN: Duration = Duration::from_secs(5);
-/// Batches vary, so a run counts as usual unless it is this many times shorter than before.
+/// A run is unusually short only if the earlier run was this many times longer. The margin is wide
+/// because batch durations vary.
 const SHORTER_RUN_FACTOR: u32 = 4;
 
 /// How a service ran on a host before a deploy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Baseline {
-    /// `absent`, `steady`, `failing`, or `recycling` for one that exits with 0 and is restarted. Empty if it is unknown.
+    /// How the service behaved: `absent`, `steady`, `failing`, or `recycling` (it regularly exits
+    /// with code 0 and is restarted). Empty if unknown.
     pub behaviour: Behaviour,
-    /// The length of a run of a recycling service.
+    /// For a `recycling` service, how many seconds it ran before exiting.
     pub run_seconds: u64,
-    /// Whether the deploy replaces its containers.
+    /// Whether the deploy replaces the service's containers.
     pub is_replaced: bool,
 }
 

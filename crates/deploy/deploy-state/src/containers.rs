@@ -60,8 +60,8 @@ pub struct RestartInfo {
     pub last_run: LastRun,
 }
 
-/// How far back the starts and restarts of containers are read. Each container takes a request or
-/// two.
+/// How far back to read the starts and restarts of containers. Reading them costs one or two Docker
+/// requests per container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HistoryDepth {
     None,

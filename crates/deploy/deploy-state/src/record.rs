@@ -78,7 +78,7 @@ impl DesiredService {
         self.passes_check |= containers
             .iter()
             .any(|own| own.instance == Some(Status::Alive));
-        // Only ever set the flag: a busy Docker daemon lists a container as running for seconds
+        // Never clear the flag here: a busy Docker daemon lists a container as running for seconds
         // after it has exited.
         self.has_finished |= !containers.is_empty()
             && containers

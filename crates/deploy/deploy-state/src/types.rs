@@ -14,7 +14,7 @@ use api_types::{DeployProgress, DifferenceKind};
 /// Suffix of the commit hash if the checkout has uncommitted changes.
 pub const DIRTY_SUFFIX: &str = "-dirty";
 
-/// A version of a project. Both keys are null if it is unknown.
+/// A version of a project. Both fields are null if the version is unknown.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ProjectRevision {
@@ -62,24 +62,28 @@ impl fmt::Display for ProjectRevision {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum DeployEvent {
-    /// No container has changed yet.
+    /// The deploy has begun, with this desired state. No container has changed yet.
     Began(DeployGoal),
     /// These services run the new revision, and have passed their checks.
     Passed {
         services: Vec<String>,
-        /// The share of failed calls that they may have; null if their calls are not judged.
+        /// The highest acceptable share of failed calls for these services; null if their calls are
+        /// not evaluated.
         error_limit: Option<f64>,
     },
     /// All steps of a deploy of the whole project have succeeded.
     Finished,
     /// The last check has passed, or the project has been taken down.
     Succeeded {
-        /// Whether the command has reached every host of the project, so that any other is no longer one.
+        /// Whether the command reached every host of the project. If so, hosts that it did not
+        /// include no longer belong to the project.
         covers_all_hosts: bool,
     },
-    /// A step failed. The goal stays, and the agent notes whether the project has containers by now.
+    /// A step failed. The desired state is kept, and the agent records whether the project has
+    /// containers by now.
     Failed,
-    /// Nothing has to run any more: the project was taken down, or left to plain Compose.
+    /// The host no longer has a desired state for the project: it was taken down, or left to plain
+    /// Compose.
     Withdrawn,
 }
 
@@ -87,13 +91,14 @@ pub enum DeployEvent {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct DeployGoal {
-    /// Null for that of the previous deploy, whose files are used again.
+    /// The revision to deploy; null if the files of the previous deploy are used again.
     pub revision: Option<ProjectRevision>,
-    /// The names of the members that take part.
+    /// The names of the cluster members that take part in the deploy.
     pub hosts: Vec<String>,
-    /// Whether the other services keep their earlier goals.
+    /// Whether the deploy covers only some services. The others then keep their earlier desired
+    /// state.
     pub is_partial: bool,
-    /// By their names in the Compose file, without jobs.
+    /// The desired state of each service except jobs, by its name in the Compose file.
     pub services: BTreeMap<String, ServiceGoal>,
 }
 
@@ -101,15 +106,15 @@ pub struct DeployGoal {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ServiceGoal {
-    /// Its name in the cluster.
+    /// The service's name in the cluster.
     pub qualified: String,
-    /// 0 for a service that leaves the host.
+    /// The number of containers to run; 0 for a service that leaves the host.
     pub replicas: usize,
-    /// Whether it declares no port.
+    /// Whether the service declares no port.
     pub is_worker: bool,
-    /// Whether it may exit with 0 and stay stopped.
+    /// Whether the service may exit with code 0 and stay stopped.
     pub may_finish: bool,
-    /// Whether the deploy has a step for it.
+    /// Whether the deploy has a step for the service.
     pub has_work: bool,
     /// The IDs of the containers that the deploy replaces or removes.
     pub outdated: BTreeSet<String>,
@@ -122,31 +127,33 @@ pub struct DeployStatus {
     pub services: Vec<ServiceStatus>,
 }
 
-/// One service on one host.
+/// The state of one service on one host, compared with the last deploy.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ServiceStatus {
     pub host: String,
     pub project: String,
-    /// Its name in the Compose file.
+    /// The service's name in the Compose file.
     pub service: String,
-    /// Its name in the cluster.
+    /// The service's name in the cluster.
     pub qualified: String,
     /// The revision that should run.
     pub revision: ProjectRevision,
-    /// Its part in the last deploy: `excluded`, `unchanged`, `pending` or `passed`.
+    /// The service's progress in the last deploy: `excluded`, `unchanged`, `pending` or `passed`.
     pub progress: DeployProgress,
-    /// Whether that deploy still runs.
+    /// Whether the last deploy is still running.
     pub is_deploying: bool,
-    /// Whether it worked when that deploy began.
+    /// Whether the service was working when the last deploy began.
     pub was_serving: bool,
     pub baseline: Baseline,
     pub containers: Vec<ContainerStatus>,
-    /// Null if it runs as it should.
+    /// How the service differs from its desired state; null if it runs as it should.
     pub difference: Option<Difference>,
-    /// A possible difference, which fails no deploy: a container exits with 0 and is restarted, unlike before.
+    /// A suspicious change that does not fail a deploy: a container exits with code 0 and is
+    /// restarted, which it did not do before.
     pub warning: Option<Difference>,
-    /// The calls of its new containers in the last minute; null if they are not judged.
+    /// The calls to the service's new containers in the last minute; null if they are not
+    /// evaluated.
     pub calls: Option<CallCount>,
 }
 
@@ -199,9 +206,9 @@ pub struct ContainerStatus {
     pub name: String,
     pub revision: ProjectRevision,
     pub is_outdated: bool,
-    /// Whether it was created since the last deploy began.
+    /// Whether the container was created after the last deploy began.
     pub is_new: bool,
-    /// Also true while it is paused, or waits for a restart.
+    /// Whether the container is running, paused, or waiting for a restart.
     pub is_running: bool,
 }
 
@@ -230,18 +237,18 @@ pub struct Difference {
     pub kind: DifferenceKind,
     /// The ID of the new container that has failed, if there is one.
     pub container: Option<String>,
-    /// The number of its restarts.
+    /// The number of times that the failed container has restarted.
     pub restarts: u64,
-    /// A sentence for people.
+    /// A human-readable description of the difference.
     pub text: String,
 }
 
-/// The calls of some containers.
+/// The numbers of total and failed calls to a set of containers.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct CallCount {
     pub total: u64,
     pub errors: u64,
-    /// The share of errors that is accepted.
+    /// The highest acceptable share of failed calls.
     pub error_limit: f64,
 }
