@@ -1,9 +1,11 @@
-//! Identifies the containers that this host reaches at private addresses.
+//! Evidence of which local container owns a private IP address.
 //!
-//! Docker immediately gives the address of an exited container to the next one, and the agent may
-//! learn of that late or never. So a route carries more than the address: it names kernel objects
-//! that disappear no later than the container loses the address, and whose IDs the kernel does not
-//! reuse soon. `net::address_ownership` checks them.
+//! When a container exits, Docker immediately gives its address to the next container. The agent
+//! may learn of that late or never, so an address alone could route traffic to the wrong container.
+//!
+//! Each route therefore also names kernel objects: the container's veth interface and its PID. They
+//! disappear no later than the container loses the address, and the kernel does not reuse their IDs
+//! soon. `net::address_ownership` checks that they still exist.
 
 use std::net::IpAddr;
 

@@ -18,14 +18,15 @@ pub struct Change {
     pub address_changes: Vec<AddressChange>,
     /// The state's `LastChanged` at the change.
     pub time: Timestamp,
-    /// Whether this host derived the change from a membership change or from the passing of time,
-    /// rather than from a received record. The record's timestamp is then not the time of the
+    /// Whether this host inferred the change itself (a host joined or died, or a record expired),
+    /// instead of receiving a new record. If so, the record's timestamp is not the time of the
     /// change.
     pub derived: bool,
 }
 
 impl Change {
-    /// Creates a derived change from the instance as readers saw it `before`, if they did.
+    /// Creates a change that this host inferred itself, without a new record. `before` is the
+    /// instance as previous snapshots showed it, if they contained it.
     pub fn derived(before: Option<&Service>, service: Arc<Service>, time: Timestamp) -> Self {
         Self {
             previous: before.map_or(Status::Unknown, |before| before.status),

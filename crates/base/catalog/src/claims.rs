@@ -1,7 +1,8 @@
-//! ServicePort claims, and an index of the claims of all existing instances.
+//! Claims of services on ServicePorts, and an index of the claims of all instances that are not
+//! tombstones.
 //!
-//! The index tells in logarithmic time whether a claim conflicts with another, and finds the
-//! instances on which such a claim depends.
+//! The index answers two questions in logarithmic time: does a claim conflict with another one, and
+//! which instances are involved?
 
 use std::sync::Arc;
 
@@ -85,7 +86,8 @@ type InstanceKey = Arc<(String, String)>;
 /// The claims of all existing instances.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ClaimIndex {
-    /// Reference counts of ports: by claim, and by service and mode.
+    /// The number of instance ports that make each claim. `modes` counts the same ports by service
+    /// and proxy mode.
     claims: RedBlackTreeMapSync<PortClaim, usize>,
     modes: RedBlackTreeMapSync<(String, ProxyMode), usize>,
     claimants: RedBlackTreeSetSync<(Claimants, InstanceKey)>,

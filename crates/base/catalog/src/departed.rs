@@ -1,7 +1,8 @@
-//! Hosts that have died or left, with the instances that the dead ones had.
+//! Hosts that have died or left the cluster, with the instances that the dead ones were running.
 //!
-//! These entries are for people and alerts. No route, record or digest depends on them, so they can
-//! outlast the records of their host and pass between agents without reviving an instance.
+//! These entries are only for display and alerts. No route, record or digest depends on them. They
+//! can therefore be kept longer than the host's records, and be sent to other agents, without
+//! bringing an instance back to life.
 //!
 //! When a rebooted or dead host returns, Docker may have reassigned the ports from `-P`. Instances
 //! with a published port of 32768 or above therefore stay `Unknown` until the new agent has
@@ -14,7 +15,8 @@ use serde_json::value::RawValue;
 
 use crate::{MemberKind, Service, Status, Timestamp, entry::with_status, json};
 
-/// Retention time of an entry. Gossip looks for a dead host for the same time.
+/// How long a departed host stays listed. Gossip tries to reconnect to a dead host for just as
+/// long.
 pub const DEPARTED_LIFESPAN: Duration = Duration::from_secs(3 * 24 * 3600);
 /// Maximum entries. Hosts that left are dropped first, then the oldest deaths.
 pub(crate) const DEPARTED_MAX: usize = 256;

@@ -1,11 +1,14 @@
 //! Constant-size summary of all live records. Two hosts compare digests to find out cheaply whether
 //! they hold the same records, and if not, in which buckets they differ.
 //!
-//! Each record falls into one of [`BUCKETS`] buckets by its identity; a bucket is the exclusive-or
-//! of its records' hashes. Tombstones are not summarised, whether received or derived by this host:
-//! a host that still holds a deleted record as alive differs in that bucket, offers the record, and
-//! gets the tombstone in response. So hosts can forget tombstones at different times without a
-//! difference. The hash is XXH3 (64 bits, no seed) over explicit bytes: it must be the same in all
+//! Each record is assigned to one of [`BUCKETS`] buckets by its host name and ID. The value of a
+//! bucket is the XOR of its records' hashes.
+//!
+//! Tombstones are left out, so hosts can forget them at different times and still have equal
+//! digests. Deletions still spread: a host that holds a deleted record as alive differs in that
+//! bucket, sends the record, and gets the tombstone in response.
+//!
+//! The hash is XXH3 (64 bits, no seed) over explicit bytes, because it must be the same in all
 //! versions and on all machines.
 
 use std::{collections::BTreeSet, fmt, sync::Arc};
@@ -20,7 +23,7 @@ pub const BUCKETS: usize = 1024;
 /// Size of an encoded digest, in bytes.
 pub const DIGEST_BYTES: usize = BUCKETS * size_of::<u64>();
 
-/// Hash of a record's identity.
+/// Hash of the host name and instance ID that identify a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct IdentityHash(u64);
 

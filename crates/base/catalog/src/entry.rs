@@ -1,8 +1,8 @@
-//! Stored record of an instance with its derived view, and the expiry rules.
+//! A stored instance record, the form in which snapshots show it, and the rules for its expiry.
 //!
-//! A record that needs refreshes expires by the time of its last receipt, not by the clock of its
-//! origin: after 80 s, or 10 min for a draining instance. Timestamps more than 10 min in the future
-//! are rejected.
+//! Some records, such as those of Go Sidecar, must be refreshed periodically. Such a record expires
+//! 80 s after it was last received, or 10 min for a draining instance; the sender's clock plays no
+//! part in that. Timestamps more than 10 min in the future are rejected.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,7 +27,7 @@ pub(crate) enum Presence {
     Down,
 }
 
-/// Confidence of this host in a record.
+/// Whether this host still considers a stored record up to date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Validity {
     Valid,
@@ -37,15 +37,16 @@ pub(crate) enum Validity {
     Unverified,
 }
 
-/// Stored record with its derived view. Independent of the time of receipt, so that hosts with the
-/// same knowledge hold equal values.
+/// A record as it was received, and the form in which snapshots show it. Does not contain the time
+/// of receipt, so hosts that received the same records hold equal entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RecordEntry {
     /// Record as its origin wrote it.
     pub(crate) record: Arc<Service>,
-    /// Record that readers see instead: a tombstone when the host is down or a refresh is overdue,
-    /// one of unknown status while it is unverified, and one without ports when the host has too
-    /// many.
+    /// The record that snapshots show instead of `record`, if they differ:
+    /// - a tombstone, if the host is down or a refresh is overdue;
+    /// - a copy with the status `Unknown`, while the record is unverified;
+    /// - a copy without ports, if the host exceeds its port limit.
     derived: Option<Arc<Service>>,
 }
 
@@ -138,8 +139,9 @@ impl RecordEntry {
         )
     }
 
-    /// Time from receipt to the record's deadline: a live record then expires, a tombstone is
-    /// forgotten. `None` if the record lasts as long as its host's state.
+    /// How long after its receipt the record is due: a live record then expires, and a tombstone is
+    /// deleted. `None` if the record has no deadline of its own, because its host is down or needs
+    /// no refreshes.
     pub(crate) fn lifetime(&self, presence: Presence) -> Option<Duration> {
         match presence {
             Presence::Down => None,

@@ -1,12 +1,14 @@
-//! The home of a service: the host whose volume has its data, and to which all callers are routed.
+//! Data homes. The home of a stateful service is the host whose volume holds its data; all callers
+//! are routed to that host.
 //!
-//! A home is a recorded decision. Each decision has a higher generation than all that its host
-//! knew, and the highest one applies, so homes depend on no clock and no container. Merging is
-//! commutative, associative and idempotent, so hosts that have exchanged their tables agree.
+//! A home is stored as a decision with a generation number. A new decision gets a higher generation
+//! than any that the deciding host knows, and the highest generation wins. Homes therefore depend
+//! neither on clocks nor on running containers. Merging is commutative, associative and idempotent,
+//! so hosts agree once they have exchanged their decisions.
 //!
-//! A decision marks the decisions that it knew of as replaced. One that lost without that mark was
-//! made during a partition, and its host may have accepted writes: it counts as *conflicting* until
-//! the next decision.
+//! A new decision marks all earlier ones that its host knows as replaced. If a decision loses
+//! without having this mark, it was made on the other side of a network partition, and the home
+//! that it named may have accepted writes. It counts as *conflicting* until the next decision.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -23,7 +25,7 @@ const DECISIONS_MAX: usize = 8;
 /// Maximum length of the name of a service or host.
 const NAME_BYTES_MAX: usize = 255;
 
-/// Occasion of a decision.
+/// Why a host was chosen as the home of a service (the host that holds its data).
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
@@ -31,22 +33,23 @@ const NAME_BYTES_MAX: usize = 255;
 pub enum HomeReason {
     /// The service ran on this host alone when an agent first saw it.
     FirstStart,
-    /// It ran on several hosts by then, and callers went to the oldest instance.
+    /// The service already ran on several hosts when an agent first saw it, and callers were routed
+    /// to the oldest instance.
     Oldest,
-    /// The host has got another name.
+    /// The home host was renamed.
     Rename,
-    /// `sidecar compose` has found a copy of the volume.
+    /// `sidecar compose` found a copy of the service's volume on this host.
     Move,
-    /// `sidecar compose` has started it in place of a lost or abandoned one.
+    /// `sidecar compose` started the service on this host, to replace a lost or abandoned home.
     Restore,
-    /// `sidecar home`.
+    /// An operator ran `sidecar home`.
     Command,
-    /// A reason of a later version.
+    /// A reason that only a newer version of sidecar knows.
     #[serde(other)]
     Other,
 }
 
-/// One decision on the home of a service.
+/// One decision on the home of a service: which host holds its data and gets its traffic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HomeDecision {
     /// Position in the order of decisions, starting at 1.
@@ -68,11 +71,11 @@ pub struct HomeDecision {
     pub by: String,
 }
 
-/// The latest decisions for one service: the valid one first, never empty.
+/// The latest decisions on which host holds a service's data. Never empty; the first one applies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Home(Vec<HomeDecision>);
 
-/// Homes by the names of their services.
+/// The data home (the host that holds the data) of each stateful service, by service name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "BTreeMap<String, Vec<HomeDecision>>")]
 pub struct Homes(BTreeMap<String, Home>);
@@ -260,9 +263,10 @@ impl Homes {
         homes
     }
 
-    /// Returns a hash with which two agents can check that their tables are equal.
+    /// Returns a hash with which two agents can check that they hold the same home decisions.
     pub fn digest(&self) -> u64 {
-        // Exclude `by`: agents before 0.6.0 drop it, so their tables would differ forever.
+        // Exclude `by`: agents before 0.6.0 drop that field, so their hashes would never match
+        // ours.
         let mut common = self.clone();
         for decision in common.0.values_mut().flat_map(|home| &mut home.0) {
             decision.by.clear();
@@ -316,9 +320,9 @@ impl Homes {
         }
     }
 
-    /// Like [`Self::merge`], for a host that comes from another cluster. Its generations mean
-    /// nothing in this cluster, so its decisions for a service of the same name are dropped, unless
-    /// both clusters share a decision.
+    /// Like [`Self::merge`], for when this host joins from another cluster. Generations of
+    /// different clusters are not comparable. If both have a home for the same service name, this
+    /// host's decisions are therefore dropped, unless the two histories have a decision in common.
     pub fn adopt(&mut self, cluster: &Self) {
         self.0.retain(|service, own| {
             let theirs = cluster.get(service);
@@ -361,7 +365,7 @@ impl From<BTreeMap<String, Vec<HomeDecision>>> for Homes {
                 decision.by.clear();
             }
             if is_valid_name(&service) && !decisions.is_empty() {
-                // No agent writes more than the table holds.
+                // Ignore a full table: no agent stores or sends more than `HOMES_MAX` homes.
                 let _ = homes.add(&service, &decisions);
             }
         }

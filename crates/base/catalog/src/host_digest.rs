@@ -1,9 +1,9 @@
-//! Summary of the records of each host, one number per host. Two agents with many different records
-//! compare these per-host digests to select the hosts for which to exchange records.
+//! One hash per host, summarising that host's records. Two agents that differ in many records
+//! compare these hashes to select the hosts whose records they need to exchange.
 //!
-//! Unlike the digest, the summaries do not depend on which hosts are considered alive: after a
-//! network partition, hosts that considered each other dead still hold each other's records and
-//! need not send them.
+//! Unlike the cluster-wide digest, the hashes do not depend on which hosts are considered alive.
+//! That saves traffic after a network partition: hosts that considered each other dead still hold
+//! each other's records, and need not send them again.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use crate::{ExpiryPolicy, HostRecords, Service, Snapshot, digest::IdentityHash};
 /// Size of one host's entry in an encoded [`HostDigests`], in bytes.
 pub const HOST_DIGEST_BYTES: usize = 16;
 
-/// Flag in a host's root: its records are hashed with their timestamps.
+/// Flag bit in a host's root hash: its records are hashed with their timestamps.
 const WITH_TIMESTAMPS: u64 = 1;
-/// Flag in a host's root: the host is considered dead.
+/// Flag bit in a host's root hash: the host is considered dead.
 const DOWN: u64 = 2;
 const FLAGS: u64 = WITH_TIMESTAMPS | DOWN;
 
@@ -55,8 +55,7 @@ impl HostDigest {
     }
 }
 
-/// Identifies a host in an [`HostDigests`]. The hash is the same in all versions and on all
-/// machines.
+/// Identifies a host in [`HostDigests`]. The hash is the same in all versions and on all machines.
 fn host_hash(name: &str) -> u64 {
     xxh3_64(name.as_bytes())
 }

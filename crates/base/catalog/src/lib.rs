@@ -1,13 +1,14 @@
 //! The service model of a sidecar cluster and its replicated state.
 //!
-//! Pure: no sockets, no clock, no environment. The inputs are the time as [`Now`] and records as
-//! [`Service`] values; the outputs are immutable [`Snapshot`]s that share structure. The JSON
-//! format of Go Sidecar and its clients is confined to [`json`], at the edge.
+//! This crate uses no sockets, clocks or environment variables. Its inputs are the time ([`Now`])
+//! and instance records ([`Service`]). Its outputs are immutable [`Snapshot`]s that share
+//! structure. Only the [`json`] module knows the JSON format of Go Sidecar and its clients.
 //!
-//! Rules and numbers come from the behaviour of Go Sidecar (record lifecycle, merge order,
-//! lifespans), with one deliberate difference: the death of a host and the expiry of a record are
-//! *derived* when a snapshot is made and never written into the records. So a host that returns
-//! shows its services as they were, and only the origin's clock is trusted.
+//! The record lifecycle, merge order and lifespans follow Go Sidecar, with one deliberate
+//! difference. When a host dies or a record expires, snapshots show a tombstone (a *derived* one),
+//! but the stored record is not changed. A host that returns therefore shows its services as they
+//! were, and a record's timestamp only ever comes from the clock of its *origin*, the host that
+//! wrote it.
 #![warn(missing_docs)]
 
 mod address_ownership;

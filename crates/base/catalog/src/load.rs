@@ -1,11 +1,11 @@
 //! Per-host limits on instances and ports, and the counts to check them.
 //!
-//! Routes, listeners and API responses grow with the ports that readers see. So a host's largest
-//! instances are shown without their ports until the rest are within the limit. The records stay as
-//! their origin wrote them: digests still match those of hosts that enforce no limit, and the ports
-//! return without an exchange once there is capacity.
+//! Every port adds to the routes, listeners and API responses. If a host has too many ports,
+//! snapshots show its instances with the most ports without any, until the rest fit the limit. The
+//! stored records are not changed. Digests therefore still match those of hosts that enforce no
+//! limit, and the ports reappear as soon as there is capacity.
 //!
-//! Records beyond the instance limit are dropped. Those with the lowest IDs stay.
+//! If a host has too many instances, the records with the highest IDs are dropped.
 //!
 //! Neither rule depends on the order of arrival, so all hosts reach the same result.
 
@@ -52,8 +52,8 @@ impl HostLoad {
     }
 }
 
-/// Precedence of an instance for the ports of its host: few ports first, then the oldest, then by
-/// ID.
+/// Sort key that decides which instances keep their ports when a host exceeds its port limit: those
+/// with the fewest ports first, then the oldest, then by ID.
 pub(crate) type Rank<'a> = (usize, Timestamp, &'a str);
 
 pub(crate) fn rank(record: &Service) -> Rank<'_> {

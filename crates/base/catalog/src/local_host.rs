@@ -16,22 +16,22 @@ use crate::{
 pub struct LocalHost {
     /// Address in the cluster, if known.
     pub address: Option<IpAddr>,
-    /// Ports at `address` that this host reaches at the address of an interface instead, as it is
-    /// behind NAT.
+    /// Ports announced at `address` that this host must reach at a local interface address instead,
+    /// because it is behind NAT.
     pub local_ports: BTreeMap<(Protocol, u16), IpAddr>,
-    /// Ports at `address` that this host reaches at a loopback address instead: the static file has
-    /// them under one of the `own_names`, and their servers may admit local clients only from
-    /// there.
+    /// Ports announced at `address` that this host reaches at a loopback address instead. The
+    /// static services file lists them under one of this host's `own_names`, and their servers may
+    /// accept local clients only over loopback.
     pub loopback_ports: BTreeMap<(Protocol, u16), IpAddr>,
     /// The bind address, at which each host serves the ServicePorts locally.
     pub bind: Option<IpAddr>,
     /// Addresses of bridges inside this host. Other hosts may have the same.
     pub inner: BTreeSet<IpAddr>,
-    /// Ports that containers of this host publish, those of stopped ones included, which need them
-    /// to start.
+    /// Ports that this host's containers publish. Includes stopped containers, which need their
+    /// ports free to start again.
     pub published: BTreeSet<(Protocol, u16)>,
-    /// Whether the Docker daemon has yet to list the published ports. Routes derived before that
-    /// would give them to HAProxy or Envoy.
+    /// Whether the Docker daemon has yet to list the published ports. Routes computed before then
+    /// could let HAProxy or Envoy bind a port that a container needs.
     pub awaits_published: bool,
     /// ServicePorts of a container that is about to start and might publish the same port numbers,
     /// until it is known whether it does.
@@ -65,9 +65,11 @@ pub struct LocalHost {
     /// Services that Compose runs on this host without the override file of `sidecar compose`, as
     /// `PROJECT/SERVICE`.
     pub unshared_services: BTreeSet<String>,
-    /// The homes of services with data, as far as this host knows them.
+    /// The data homes (the host that holds each stateful service's data), as far as this host knows
+    /// them.
     pub homes: Arc<Homes>,
-    /// Whether the agent has just started, and has not asked the members for newer homes yet.
+    /// Whether the agent has just started, and has not yet asked the other members whether a
+    /// service's data has moved to another host.
     pub awaits_homes: bool,
     /// Containers of this host's projects that may need an operator's attention. Their services are
     /// not in `unshared_services`.

@@ -1,16 +1,20 @@
-//! Port of an instance.
+//! A port of an instance, and how it is encoded for API clients and older agents.
 //!
-//! Clients that do not know private ports must never connect to one, so API responses list them
-//! under a key of their own, `PrivatePorts`. That is not enough for gossip: older agents pass
-//! records on without unknown keys, and digests would not show the loss. So a port with a tunnel
-//! travels in `Ports`, without a ServicePort and with a type that every version keeps and none
-//! routes: `tunnel-tcp-9500`. Go Sidecar leaves out an instance with more `Ports` than the others
-//! of its service, but it has no gossip keys: in its clusters, private ports have no tunnel and
-//! stay in `PrivatePorts`.
+//! A private port has an address that is valid only on its own host. API clients that are unaware
+//! of this must never connect to one, so responses list them under a separate key, `PrivatePorts`.
 //!
-//! A port that waits for its ServicePort travels in the same way, as `waiting-tcp-9500`, so that no
-//! version routes to it. The API lists it as usual, with the key `Standing`. Ports that no other
-//! service has claimed have neither form.
+//! Gossip cannot rely on that key: older agents drop unknown keys when they relay a record, and
+//! digests would not show the loss. A private port with a tunnel is therefore gossiped in `Ports`,
+//! without a ServicePort and with a type such as `tunnel-tcp-9500`. Every version relays an unknown
+//! type, and none routes to it.
+//!
+//! Go Sidecar leaves out an instance that has more `Ports` than the others of its service. This
+//! encoding does not trigger that: Go Sidecar has no gossip keys, so in its clusters private ports
+//! have no tunnel and stay in `PrivatePorts`.
+//!
+//! A port whose ServicePort is held by another service is gossiped with a type such as
+//! `waiting-tcp-9500`, so that no version routes to it. The API lists it as a normal port with the
+//! additional key `Standing`. Uncontested ports have neither the type prefix nor that key.
 
 use std::{borrow::Cow, net::IpAddr};
 
@@ -145,8 +149,9 @@ impl Port {
         self.access == PortAccess::Tunnel && self.service_port != 0 && is_loopback()
     }
 
-    /// Whether clients reach it by the name of its service and its own number, through a stand-in.
-    /// It is a private port without a ServicePort, which no older version routes.
+    /// Whether this is a *named* port: a private port without a ServicePort. Clients connect to
+    /// `SERVICE:PORT`, and a local stand-in container forwards the connection. Older versions do
+    /// not route such ports.
     pub fn is_named(&self) -> bool {
         self.is_private() && self.service_port == 0
     }

@@ -3,10 +3,11 @@
 
 use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc};
 
-/// Length after which a new list begins. The next comparison then visits all records of the changed
-/// hosts, so a host with many records has a longer list.
+/// Bounds for the length at which the list is discarded and restarted. After a restart, the next
+/// snapshot comparison must visit all records of the changed hosts, so the list may grow longer for
+/// a host with many records.
 const LENGTH: RangeInclusive<usize> = 64..=1024;
-/// Records of a host per link of the list.
+/// The maximum length of the list grows by one for this many records of the host.
 const RECORDS_PER_LINK: usize = 8;
 
 /// Link of the list: a record that was stored or removed.

@@ -1,12 +1,12 @@
-//! Hosts that have only just been declared dead, and may merely be interrupted, as in a live
+//! *Silent* hosts: those that were only just declared dead, and may merely be paused, as in a live
 //! migration.
 //!
-//! Gossip declares a death after about 4 s. That suits a step that is easily undone: routes switch
-//! to other instances. An error for a client, a moved session or a write to a backup cannot be
-//! undone, so these wait for [`SILENCE_GRACE`].
+//! Gossip declares a host dead after about 4 s. Routes switch to other instances at once, since
+//! that is easy to undo. Failing a client's request, moving a sticky session or writing to a backup
+//! instance cannot be undone, so these wait for [`SILENCE_GRACE`].
 //!
-//! Each agent keeps its own list by its own monotonic clock. Readers see the instances as
-//! tombstones; only routes use the list.
+//! Each agent keeps its own list of silent hosts, timed by its monotonic clock. Only routing uses
+//! the list; everywhere else their instances appear as tombstones.
 
 use std::{
     net::SocketAddr,
@@ -16,8 +16,9 @@ use std::{
 
 use crate::Service;
 
-/// Grace period for which a dead host counts as silent. An outage of 8 s ends up to 5 s after the
-/// death, and gossip needs a few more seconds to refute the dead reports of both sides.
+/// How long a host that was declared dead counts as silent, that is, as likely to return. Covers an
+/// outage of 8 s: that ends up to 5 s after the host is declared dead, and gossip needs a few more
+/// seconds to refute the dead reports of both sides.
 pub const SILENCE_GRACE: Duration = Duration::from_secs(10);
 
 /// Time in which a live host refutes its death.
@@ -26,8 +27,8 @@ const REFUTATION_TIME: Duration = Duration::from_secs(2);
 /// Stage of the grace period for a silent host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SilenceStage {
-    /// The host may never have been away: a host returning from an outage spreads the deaths that
-    /// it declared meanwhile.
+    /// The dead report may be false: a host that returns from an outage gossips that the hosts it
+    /// could not reach are dead.
     Alleged,
     /// The host has not refuted its death.
     Confirmed,

@@ -1,8 +1,9 @@
 //! Immutable snapshot of the cluster state, which shares structure with the previous one.
 //!
-//! The state exists once. The writer changes its own handle of these persistent maps, readers hold
-//! older handles, and all of them share the parts that a change did not touch. Data that only the
-//! writer needs (the record under a derived tombstone) is here too, private to the crate.
+//! The state is stored in persistent (copy-on-write) maps. The writer changes its own handle,
+//! readers hold older handles, and all of them share the unchanged parts. A snapshot therefore also
+//! contains data that only the writer needs, such as the original of an expired record. Those
+//! fields are private to the crate.
 
 use std::{
     cmp::Ordering,
@@ -38,7 +39,8 @@ pub struct HostRecords {
     pub(crate) digest: HostDigest,
     /// Count of the records that readers do not see as tombstones, with their ports as written.
     pub(crate) load: HostLoad,
-    /// The first record, by rank, whose ports are hidden because of the port limit.
+    /// The first record, in `rank` order, whose ports are hidden because the host exceeds its port
+    /// limit. The ports of all later records are hidden too.
     pub(crate) first_over_port_limit: Option<Arc<Service>>,
     /// Whether changes may have affected `first_over_port_limit`, so that it must be recomputed.
     pub(crate) needs_port_limit_check: bool,
@@ -234,9 +236,9 @@ impl Snapshot {
         own.fold(self.digest.root(), |root, hash| root ^ hash)
     }
 
-    /// Newest timestamp of the host's tombstones that were dropped early, because of
-    /// [`TOMBSTONES_MAX`](crate::TOMBSTONES_MAX). An unknown instance whose record is not newer may
-    /// have ended.
+    /// Newest timestamp among the host's tombstones that were dropped early because of
+    /// [`TOMBSTONES_MAX`](crate::TOMBSTONES_MAX). If a record of an unknown instance is not newer
+    /// than this, the instance may already be gone.
     pub fn dropped_until(&self, hostname: &str) -> Option<Timestamp> {
         self.hosts.get(hostname)?.dropped_until
     }

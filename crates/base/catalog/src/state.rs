@@ -1,17 +1,17 @@
 //! State of the catalog: a single writer applies records to it and publishes snapshots.
 //!
-//! The last writer wins, by the origin's timestamp. Conclusions of the observer (a host is dead, a
-//! record was not refreshed) are never written into a record; they only change the view in
-//! snapshots.
+//! The record with the newest timestamp wins. On equal timestamps a tombstone wins, then the
+//! greater content, so every merge order has the same result. What this host infers (a host is
+//! dead, a record was not refreshed) is never written into a record; it only changes what snapshots
+//! show.
+//!
+//! One exception is needed for Go Sidecar, which never gossips that an instance is draining. For
+//! hosts whose records need refreshes, a draining instance stays draining when it is reported
+//! alive.
 //!
 //! A change takes logarithmic time in the number of records, never a full scan: writer and readers
 //! share one persistent map, deadlines are kept in an ordered set, and the digest is updated record
 //! by record.
-//!
-//! Of two records with the same timestamp a tombstone wins, then the greater content, so every
-//! merge order has the same result. One rule is contractual: if a host's records need refreshes, a
-//! draining instance stays draining when it is reported alive, because Go owners never gossip that
-//! they drain.
 
 mod deadlines;
 mod departures;
@@ -33,12 +33,12 @@ use crate::{
     entry::{Presence, RecordEntry, Validity, lifespan},
 };
 
-/// Maximum tombstones of one host. Those with the oldest timestamps are dropped first, and their
-/// newest timestamp is kept: a peer's record that is not newer, of an unknown instance, is valid
-/// only if its host confirms it.
+/// Maximum number of tombstones kept for one host. The oldest are dropped first, and the newest
+/// dropped timestamp is remembered. A record of an unknown instance that is not newer than that
+/// timestamp is accepted only from the instance's own host.
 pub const TOMBSTONES_MAX: usize = 256;
-/// Maximum age of a timestamp where refreshes are due. Older records are rejected: the tombstone
-/// that would override them may be forgotten (Go Sidecar: tombstone lifespan + 1 min).
+/// Maximum age of a record that needs refreshes. Older records are rejected, because the tombstone
+/// that would override them may already be deleted (Go Sidecar: tombstone lifespan + 1 min).
 pub const STALE_AFTER: Duration = Duration::from_secs(3 * 3600 + 60);
 /// Records timestamped further than this in the future are rejected: no later record could override
 /// them.
@@ -59,10 +59,10 @@ pub struct Now {
 pub enum Author {
     /// This host. Its timestamps are accepted even if its clock was set back far.
     Own,
-    /// A peer. A timestamp far in the future is rejected, and a draining instance stays draining
-    /// when it is reported merely alive: Go owners never gossip that they drain, so their next
-    /// refresh would undo it. Hosts under [`ExpiryPolicy::Membership`] announce both the start and
-    /// the end of draining.
+    /// A peer. A timestamp far in the future is rejected. A draining instance stays draining when
+    /// it is reported alive, because Go Sidecar never gossips a drain and its next refresh would
+    /// undo it. Hosts under [`ExpiryPolicy::Membership`] are exempt: they announce both the start
+    /// and the end of a drain.
     Peer,
     /// The instance's own host. Treated like a peer, except that it knows which of its instances
     /// exist.
@@ -175,7 +175,8 @@ impl CatalogState {
             if !record.supersedes(stored) {
                 return Ok(MergeOutcome::Known);
             }
-            // Go owners never gossip that they drain, so their next refresh would end the drain.
+            // Go Sidecar never gossips that an instance is draining, so its next refresh would end
+            // the drain.
             if author != Author::Own
                 && stored.status == Status::Draining
                 && record.status == Status::Alive
@@ -224,9 +225,10 @@ impl CatalogState {
         })))
     }
 
-    /// Adds a record as the readers of another agent see it. That agent has applied its view of
-    /// dead hosts, so the record's host counts as a member here. The clock is that of the record,
-    /// so that no record is from the future.
+    /// Adds a record copied from another agent's snapshot. That agent has already turned the
+    /// records of dead hosts into tombstones, so the record's host is marked as up here. The
+    /// record's own timestamp serves as the current time, so that it is never rejected as being in
+    /// the future.
     pub fn add_mirrored(&mut self, record: Arc<Service>, monotonic: Instant) {
         let now = Now {
             wall: record.updated,
@@ -243,9 +245,12 @@ impl CatalogState {
         self.mark_up(name, upkeep, None, now)
     }
 
-    /// Marks a member that is down as up, with an agent that has `started` at this time. Readers
-    /// see older records of healthy instances with an assigned port as unknown, until newer ones
-    /// replace them. Peers get them unchanged. Does nothing unless the member is down.
+    /// Marks a down member as up again, with an agent that `started` at the given time. Does
+    /// nothing unless the member is down.
+    ///
+    /// Docker may have reassigned ephemeral ports in the meantime. Snapshots therefore show healthy
+    /// instances that have such a port and an older record as `Unknown`, until a newer record
+    /// arrives. Peers get the records unchanged.
     pub fn member_returned(&mut self, name: &str, started: Timestamp, now: Now) -> Vec<Change> {
         if self.presence(name) != Presence::Down {
             return Vec::new();
@@ -458,8 +463,9 @@ impl CatalogState {
         stored.map_or_else(|| name.into(), Arc::clone)
     }
 
-    /// Re-evaluates all records of a host after a change of its presence, as if they had just been
-    /// received. Those with an assigned port from before `valid_since` become unverified.
+    /// Re-evaluates all records of a host after it went up or down, as if they had just been
+    /// received. Records that have an ephemeral port and are older than `valid_since` become
+    /// unverified.
     fn reevaluate_host(
         &mut self,
         name: &Arc<str>,

@@ -1,13 +1,13 @@
 //! Tags: properties of an instance that every agent version relays.
 //!
-//! Older agents and Go Sidecars drop unknown keys from the records that they relay, and digests
-//! would not show the loss. So gossip carries these properties as the last entry of `Ports`, with a
-//! type that every version keeps and none routes: `traits project=db,web data`. Tags that this
-//! version does not know are preserved.
+//! Older agents and Go Sidecar drop unknown JSON keys from the records that they relay, and digests
+//! would not show the loss. Gossip therefore carries the tags as an extra, last entry of `Ports`,
+//! with a type such as `traits project=db,web data`. Every version relays an unknown type, and none
+//! routes to it. Tags that this version does not know are preserved.
 //!
-//! Go Sidecar crashes if the ports of one instance are a prefix of those of another. The entry
-//! could cause that in a record with `PrivatePorts`. No other host routes such ports, so that
-//! record has the key `Tags`, as all have in the API.
+//! Records with `PrivatePorts` are an exception. Go Sidecar crashes if the ports of one instance
+//! are a prefix of those of another, which the extra entry could cause there. Since no other host
+//! routes such ports, these records use the JSON key `Traits` instead, as all API responses do.
 
 use std::net::IpAddr;
 
@@ -35,8 +35,8 @@ const FALLBACK: &str = "unproven";
 pub struct Tags(pub(crate) Box<str>);
 
 impl Tags {
-    /// Whether the instance is part of a project: its service is named `PROJECT/SERVICE`, and
-    /// stand-ins lead to it.
+    /// Whether the instance is part of a Compose project: its service is named `PROJECT/SERVICE`,
+    /// and containers on other hosts reach it through stand-ins (local placeholder containers).
     pub fn is_in_project(&self) -> bool {
         self.value(PROJECT).is_some()
     }
@@ -91,7 +91,8 @@ impl Tags {
         self.add(DATA, COPY);
     }
 
-    /// Whether the instance gets traffic only on the [home](crate::Homes) of its service.
+    /// Whether the instance gets traffic only if it runs on its service's [home](crate::Homes), the
+    /// host that holds the service's data.
     pub fn needs_home(&self) -> bool {
         self.has_data() && !self.is_accepted_copy()
     }
@@ -185,8 +186,9 @@ impl Tags {
         }
     }
 
-    /// Whether the instance gets calls by name while no instance of its service is healthy. Its
-    /// only check is a Docker `healthcheck`, which would not block any traffic under plain Compose.
+    /// Whether the instance gets connections to its service name even when no instance of the
+    /// service is healthy. This applies if its only check is a Docker `healthcheck`, which would
+    /// not block any traffic under plain Compose.
     pub fn is_fallback(&self) -> bool {
         self.value(FALLBACK).is_some()
     }

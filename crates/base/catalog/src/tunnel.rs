@@ -10,11 +10,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Fingerprint, GuestScope, Timestamp};
 
-/// What a proxy needs to know to admit a guest.
+/// What a proxy needs to know to admit a guest: a machine that uses services through tunnels
+/// without being a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestAccess {
-    /// Key for the passes with which members authenticate to the guest. It grants no access by
-    /// itself.
+    /// Key with which members prove to the guest that they belong to the cluster. It grants no
+    /// access by itself.
     pub key: TunnelKey,
     /// When the guest's invitation expires, by each member's own clock.
     pub until: Timestamp,

@@ -207,13 +207,15 @@ pub fn encode_state(snapshot: &Snapshot) -> String {
     compact(&state_document(snapshot, Audience::Client))
 }
 
-/// The whole state as origins wrote it, compact: the application state of a push/pull. Omits
-/// tombstones that this host merely derived, so that no peer takes them for records.
+/// Encodes the whole state as compact JSON for a memberlist push/pull, with each record as its own
+/// host wrote it. Omits tombstones that this host only inferred, so that no peer mistakes them for
+/// real records.
 pub fn encode_replica(snapshot: &Snapshot) -> String {
     compact(&state_document(snapshot, Audience::Peer))
 }
 
-/// Services by name, bare and compact: one document of `/api/watch`.
+/// Encodes the instances grouped by service name as compact JSON, without an enclosing object: one
+/// message of `/api/watch`.
 pub fn encode_by_name(snapshot: &Snapshot) -> String {
     compact(&snapshot.by_name())
 }

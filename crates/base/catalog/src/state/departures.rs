@@ -6,8 +6,8 @@ use super::{CatalogState, FUTURE_TIMESTAMP_MAX, Now};
 use crate::{DEPARTED_LIFESPAN, DepartedHost, Timestamp, departed::DEPARTED_MAX};
 
 impl CatalogState {
-    /// Merges an entry of this agent, an earlier one, or a peer. Ignores it if the host is a
-    /// member, if a later entry is known, or if its times are impossible.
+    /// Merges a departed-host entry from this agent, from stored state, or from a peer. Ignores it
+    /// if the host is a member, if a later entry is known, or if its times are impossible.
     pub fn merge_departed(&mut self, mut host: DepartedHost, now: Now) {
         let latest = host.last_heard.unwrap_or(host.since).max(host.since);
         let is_impossible = latest > now.wall.plus(FUTURE_TIMESTAMP_MAX);

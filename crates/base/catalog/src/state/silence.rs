@@ -54,8 +54,8 @@ impl CatalogState {
         }
     }
 
-    /// Removes a changed instance from its silent host. A peer may still hear that host, and relay
-    /// a failed check.
+    /// Removes an instance from its silent host's list if `record` changes it. A peer may still be
+    /// able to reach that host, and relay a failed health check.
     pub(super) fn revise_silence(&mut self, record: &Service) {
         if let Some(host) = Arc::make_mut(&mut self.view.silent).get_mut(&*record.hostname) {
             let instances = &mut Arc::make_mut(host).instances;
