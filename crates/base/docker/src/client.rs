@@ -60,7 +60,7 @@ const LOG_BYTES_MAX: usize = 8 << 20;
 /// Nanoseconds of a second.
 const NANOS: i64 = 1_000_000_000;
 
-/// Pings the engine at `endpoint`, and returns the API version that it reports.
+/// Pings the Docker daemon at `endpoint`, and returns the API version that it reports.
 ///
 /// # Errors
 /// Fails if the daemon does not respond successfully to the ping within `timeout`.
@@ -82,7 +82,7 @@ pub struct DockerClient {
     transport: Transport,
     /// The API version prefix of paths, such as `/v1.41`, or empty.
     version_prefix: String,
-    /// Name and version of the engine, as last reported.
+    /// Name and version of the Docker daemon, as last reported.
     software: Option<String>,
     /// See [`DockerClient::is_local`].
     is_local: bool,
@@ -96,7 +96,7 @@ pub struct DockerClient {
 }
 
 impl DockerClient {
-    /// A client for the engine at an endpoint.
+    /// A client for the Docker daemon at an endpoint.
     pub fn new(endpoint: EngineEndpoint, resolver: Resolver) -> Self {
         Self::with_transport(Transport::Socket { endpoint, resolver }, RESPONSE_TIMEOUT)
     }
@@ -120,8 +120,8 @@ impl DockerClient {
         }
     }
 
-    /// Selects the API version for the paths of later requests, and determines whether the engine
-    /// is on this host.
+    /// Selects the API version for the paths of later requests, and determines whether the Docker
+    /// daemon is on this host.
     pub async fn negotiate(&mut self) -> Result<(), EngineError> {
         let version = match self.get("/_ping").await {
             Ok(response) => {
@@ -145,13 +145,14 @@ impl DockerClient {
         minor.is_some_and(|minor| minor < 41)
     }
 
-    /// Name and version of the engine, such as `Docker 20.10.24`; `the engine` if it reported none.
+    /// Name and version of the daemon, such as `Docker 20.10.24`; the text `the engine` if it
+    /// reported none.
     pub fn software(&self) -> &str {
         self.software.as_deref().unwrap_or("the engine")
     }
 
-    /// Whether an event reports the signal with which the engine stops a container. Podman has
-    /// none.
+    /// Whether an event reports the signal with which the Docker daemon stops a container. Podman
+    /// has none.
     pub fn reports_signals(&self) -> bool {
         !self.software().starts_with("Libpod")
     }
@@ -162,8 +163,8 @@ impl DockerClient {
         self.renews_ports
     }
 
-    /// Whether the engine runs without root, and so has its bridges in a network namespace of its
-    /// own.
+    /// Whether the Docker daemon runs without root, and so has its bridges in a network namespace
+    /// of its own.
     pub async fn is_rootless(&mut self) -> Result<bool, EngineError> {
         if self.is_rootless.is_none() {
             self.read_settings().await?;
@@ -171,7 +172,8 @@ impl DockerClient {
         Ok(*self.is_rootless.get_or_insert(false))
     }
 
-    /// Whether the engine was at an address of this host at the last [`DockerClient::negotiate`].
+    /// Whether the Docker daemon was at an address of this host at the last
+    /// [`DockerClient::negotiate`].
     pub fn is_local(&self) -> bool {
         self.is_local
     }
@@ -261,7 +263,7 @@ impl DockerClient {
         self.filtered_events(&filter.to_string(), since).await
     }
 
-    /// The last completed run of a container, from the engine's recent events.
+    /// The last completed run of a container, from the Docker daemon's recent events.
     pub async fn last_run(&self, id: &str) -> LastRun {
         let filter = json!({ "type": ["container"], "event": RUN_EVENTS, "container": [id] });
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();

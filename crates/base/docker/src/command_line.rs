@@ -1,9 +1,9 @@
 //! Connections through `docker system dial-stdio`, which finds the daemon the same way as the
 //! user's own commands.
 //!
-//! Each connection is a process, so it is pooled for later requests. Concurrent requests get
-//! separate connections, and so never wait for a slow `stop`. A cancelled request closes its
-//! connection, so that no later request reads its response.
+//! Each connection needs its own child process, so idle ones are pooled for later requests.
+//! Concurrent requests get separate connections, and so never wait for a slow `stop`. A cancelled
+//! request closes its connection, so that no later request reads its response.
 
 use std::{
     io,
@@ -26,7 +26,7 @@ use tokio::{
 
 use crate::error::EngineError;
 
-/// Value of the `Host` header, which the engine ignores.
+/// Value of the `Host` header, which the Docker daemon ignores.
 pub(crate) const AUTHORITY: &str = "docker";
 /// Timeout for a pooled connection to respond to a ping, and for `docker` to report why it failed.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);

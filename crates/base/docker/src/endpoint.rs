@@ -1,17 +1,17 @@
-//! Address of a Docker engine: the text of `DOCKER_URL`, parsed once.
+//! Address of a Docker daemon, parsed from `DOCKER_URL`.
 //!
-//! `transport` makes the connections. The supported forms are those of the Docker command line that
-//! need no other program.
+//! Supports the same URL schemes as the Docker CLI, except those that need another program, such as
+//! `ssh://`. The `transport` module makes the connections.
 
 use std::{fmt, path::PathBuf, str::FromStr};
 
 use net::http_client::without_credentials;
 
-/// Default TCP ports of an engine, without and with TLS.
+/// Default TCP ports of a Docker daemon, without and with TLS.
 const TCP_PORT_DEFAULT: u16 = 2375;
 const TLS_PORT_DEFAULT: u16 = 2376;
 
-/// Address of a Docker engine, or of another server with the same API.
+/// Address of a Docker daemon, or of another server with the same API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EngineEndpoint {
     /// A socket in the file system.
@@ -27,15 +27,15 @@ pub enum EngineEndpoint {
     },
 }
 
-/// Encryption of a TCP connection to an engine.
+/// Encryption of a TCP connection to a Docker daemon.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Encryption {
     /// No encryption.
     #[default]
     None,
-    /// By TLS. The engine's certificate is always verified.
+    /// By TLS. The Docker daemon's certificate is always verified.
     Tls {
-        /// Directory with `ca.pem`, and with `cert.pem` and `key.pem` for an engine that
+        /// Directory with `ca.pem`, and with `cert.pem` and `key.pem` for a Docker daemon that
         /// authenticates its clients; `None` means the system's root certificates.
         certificates: Option<PathBuf>,
     },
@@ -101,7 +101,8 @@ impl EngineEndpoint {
         }
     }
 
-    /// Value of the `Host` header, which the engine ignores on a Unix socket but HTTP requires.
+    /// Value of the `Host` header, which the Docker daemon ignores on a Unix socket but HTTP
+    /// requires.
     pub(crate) fn authority(&self) -> String {
         match self {
             Self::Unix(_) => "docker".to_owned(),

@@ -6,7 +6,7 @@ use hyper::StatusCode;
 use net::resolver::ResolveError;
 use tokio::time::timeout;
 
-/// Reason for a failed request to an engine.
+/// Reason for a failed request to a Docker daemon.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
     /// The host name of a TCP endpoint could not be resolved.
@@ -58,7 +58,7 @@ pub enum EngineError {
     /// The response exceeds the size limit.
     #[error("the response is longer than {0} bytes")]
     TooLong(usize),
-    /// The event stream ended, as it does when the engine stops.
+    /// The event stream ended, as it does when the Docker daemon stops.
     #[error("it closed the event stream")]
     Closed,
 }

@@ -1,8 +1,8 @@
 //! Client for the API of Docker and Podman.
 //!
-//! `client` has the requests, and `types` the responses. The agent connects to the daemon's socket
-//! (`transport`). CLI commands go through the user's `docker`, so that Docker contexts work
-//! (`command_line`).
+//! The `client` module has the requests, and `types` the responses. The agent connects to the
+//! daemon's socket (module `transport`). CLI commands go through the user's `docker` binary, so
+//! that Docker contexts work (module `command_line`).
 //!
 //! We do not use `bollard`, because its models are closed enums. One container in a state that it
 //! does not know, such as an older Podman's `stopped`, makes the whole list undecodable, and the

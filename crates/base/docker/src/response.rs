@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::{command_line::PooledConnection, error::EngineError};
 
-/// Maximum length of an engine's name and version, in characters.
+/// Maximum length of a Docker daemon's name and version, in characters.
 const SOFTWARE_CHARS_MAX: usize = 64;
 /// Maximum size of an error's body that is read.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
@@ -26,14 +26,14 @@ pub(crate) struct Response {
 }
 
 impl Response {
-    /// API version that the engine reports, if it is valid.
+    /// API version that the Docker daemon reports, if it is valid.
     pub(crate) fn version(&self) -> Option<String> {
         let named = self.head.headers.get("api-version")?;
         let named = named.to_str().ok()?.trim();
         is_version(named).then(|| named.to_owned())
     }
 
-    /// Name and version of the engine, such as `Docker 20.10.24`, if it reports them.
+    /// Name and version of the daemon, such as `Docker 20.10.24`, if it reports them.
     pub(crate) fn software(&self) -> Option<String> {
         let named = self.head.headers.get(SERVER)?.to_str().ok()?;
         let named = named.split_whitespace().next()?;
@@ -41,7 +41,7 @@ impl Response {
         Some(named.replacen('/', " ", 1))
     }
 
-    /// Fails with the engine's message unless the request for `path` has succeeded.
+    /// Fails with the Docker daemon's message unless the request for `path` has succeeded.
     pub(crate) async fn error_for_status(self, path: &str) -> Result<Self, EngineError> {
         let status = self.head.status;
         if status.is_success() {

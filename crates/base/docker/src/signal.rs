@@ -29,7 +29,7 @@ const SIGNAL_NUMBERS: &[(&str, u8)] = &[
     ("PWR", 30),
 ];
 
-/// Parses a signal as engines and images write it: `15`, `SIGTERM`, `TERM`, `SIGRTMIN+3`.
+/// Parses a signal as Docker, Podman and images write it: `15`, `SIGTERM`, `TERM`, `SIGRTMIN+3`.
 pub(crate) fn parse_signal(text: &str) -> Option<u8> {
     let text = text.trim().to_ascii_uppercase();
     if let Ok(number) = text.parse::<u8>() {

@@ -1,6 +1,6 @@
-//! TLS for the connection to an engine, with the files that Docker's command line uses.
+//! TLS for the connection to a Docker daemon, with the files that Docker's command line uses.
 //!
-//! Separate from the certificates of health checks (`net::connector`): an engine has a certificate
+//! Separate from the certificates of health checks (`net::connector`): a daemon has a certificate
 //! authority of its own. The files are read for each connection, so renewed ones take effect at
 //! once.
 
@@ -20,10 +20,10 @@ use sys::files::user_file;
 /// Maximum size of a file, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Starts TLS on a connection. The engine's certificate must be valid for `host`.
+/// Starts TLS on a connection. The Docker daemon's certificate must be valid for `host`.
 ///
 /// # Errors
-/// Returns the problem with the files, or with the engine's certificate.
+/// Returns the problem with the files, or with the daemon's certificate.
 pub(crate) async fn encrypt(
     stream: TcpStream,
     host: &str,

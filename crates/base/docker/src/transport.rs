@@ -23,7 +23,8 @@ use crate::{
     tls,
 };
 
-/// Idle time after which the kernel sends keepalive probes to a TCP engine.
+/// Idle time after which the kernel sends keepalive probes on a TCP connection to the Docker
+/// daemon.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone)]
@@ -80,7 +81,7 @@ impl Transport {
         })
     }
 
-    /// Whether the engine is known to be at an address of this host.
+    /// Whether the Docker daemon is known to be at an address of this host.
     pub(crate) async fn has_own_address(&self) -> Result<bool, EngineError> {
         let Self::Socket { endpoint, resolver } = self else {
             return Ok(false);

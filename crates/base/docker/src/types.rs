@@ -1,4 +1,4 @@
-//! JSON types of the engine's API, as far as they are used.
+//! JSON types of the Docker Engine API, as far as they are used.
 //!
 //! This is not the full schema: only the fields that we read are declared, each may be absent or
 //! `null`, unknown enum values are kept as strings, and one undecodable container does not hide the

@@ -48,7 +48,7 @@ pub struct Container {
     network_settings: Option<NetworkSettings>,
     /// `null` from Podman.
     host_config: Option<HostConfig>,
-    /// Kept as raw JSON: its shape differs between engines, and must not make the container
+    /// Kept as raw JSON: its shape differs between daemons, and must not make the container
     /// undecodable.
     #[serde(default)]
     mounts: Value,
@@ -215,7 +215,7 @@ impl Container {
         self.mounts().iter().any(ContainerMount::is_data_volume)
     }
 
-    /// Ports in the engine's order.
+    /// Ports in the Docker daemon's order.
     pub fn ports(&self) -> &[PublishedPort] {
         self.ports.as_deref().unwrap_or_default()
     }
@@ -242,7 +242,7 @@ impl Container {
         self.state == Some(ContainerState::Paused)
     }
 
-    /// Whether it runs. Engines that do not list the state list only running containers.
+    /// Whether it runs. Daemons that do not list the state list only running containers.
     pub fn is_running(&self) -> bool {
         matches!(self.state, None | Some(ContainerState::Running))
     }
@@ -533,7 +533,7 @@ pub struct UndecodableContainer {
 /// Fails if the input is not a JSON array.
 pub fn parse_listing(bytes: &[u8]) -> Result<Listing, serde_json::Error> {
     let mut listing = Listing::default();
-    // Some engines encode an empty list as null.
+    // Some daemons encode an empty list as null.
     for value in serde_json::from_slice::<Option<Vec<Value>>>(bytes)?.unwrap_or_default() {
         let reason = match Container::deserialize(&value) {
             Ok(container) if container.id.is_empty() => "its Id is empty".to_owned(),

@@ -27,7 +27,7 @@ pub struct ContainerInspect {
     /// ID of its image.
     #[serde(default, deserialize_with = "or_default")]
     pub image: String,
-    /// Number of restarts by the engine.
+    /// Number of restarts by the Docker daemon.
     #[serde(default, deserialize_with = "or_default")]
     pub restart_count: u64,
     #[serde(default, deserialize_with = "or_default")]

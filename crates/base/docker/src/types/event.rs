@@ -8,15 +8,16 @@ use serde_json::Value;
 use super::SERVICE_PORT;
 use crate::signal::parse_signal;
 
-/// Name prefix of the volumes in which `sidecar compose` stores a placement.
+/// Name prefix of the volumes in which `sidecar compose` stores which services are assigned to this
+/// host (its placement).
 pub const PLACEMENT_VOLUME_PREFIX: &str = "sidecar-choice-";
 
-/// An event of the engine.
+/// An event of the Docker daemon.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngineEvent {
     /// Its meaning for discovery.
     pub action: EventAction,
-    /// Time of the event by the engine's clock, in nanoseconds since the epoch.
+    /// Time of the event by the Docker daemon's clock, in nanoseconds since the epoch.
     pub at: Option<i64>,
 }
 
@@ -85,9 +86,9 @@ struct RawEvent {
     actor: Option<RawActor>,
     #[serde(rename = "timeNano")]
     at: Option<i64>,
-    /// `Action`, from engines before API 1.22.
+    /// `Action`, from daemons before API 1.22.
     status: Option<String>,
-    /// `Actor.ID`, from engines before API 1.22.
+    /// `Actor.ID`, from daemons before API 1.22.
     id: Option<String>,
 }
 

@@ -16,7 +16,8 @@ pub enum HostAddress {
 }
 
 impl HostAddress {
-    /// Reads an address as engines list it, with or without brackets; `None` for other text.
+    /// Parses an address as Docker and Podman list it, with or without brackets; `None` for other
+    /// text.
     pub fn parse(listed: &str) -> Option<Self> {
         let bare = without_brackets(listed);
         if bare.is_empty() {
@@ -42,7 +43,7 @@ impl HostAddress {
     }
 }
 
-/// The text of an address without the brackets that some engines put around IPv6.
+/// The text of an address without the brackets that some daemons put around IPv6.
 pub fn without_brackets(listed: &str) -> &str {
     let inner = listed
         .strip_prefix('[')

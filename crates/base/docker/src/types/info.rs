@@ -1,8 +1,8 @@
-//! The engine's description of itself (`GET /info`).
+//! The Docker daemon's description of itself (`GET /info`).
 
 use serde::Deserialize;
 
-/// The identity and the settings of an engine.
+/// The identity and the settings of a Docker daemon.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Info {

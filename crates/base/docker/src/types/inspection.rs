@@ -11,21 +11,21 @@ use super::{
 };
 use crate::signal::parse_signal;
 
-/// Maximum length of the output of the engine's check that is kept, in characters.
+/// Maximum length of the stored output of a Docker health check, in characters.
 const HEALTH_OUTPUT_CHARS_MAX: usize = 512;
 
 /// Details from `GET /containers/ID/json` that the listing lacks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ContainerDetails {
-    /// Start of the current run by the engine's clock, in nanoseconds since the epoch; `None` if
-    /// the container does not run.
+    /// Start of the current run by the Docker daemon's clock, in nanoseconds since the epoch;
+    /// `None` if the container does not run.
     pub running_since: Option<i64>,
     /// The container's stop signal, if it is not the default one.
     pub stop_signal: Option<u8>,
     /// Grace period after the stop signal, in seconds, if it is not the default one; negative means
     /// no limit.
     pub stop_timeout: Option<i64>,
-    /// Result of the engine's check, if the container has one.
+    /// Result of the Docker health check, if the container has one.
     pub health: Option<EngineHealth>,
     /// The image reference with which it was created.
     pub image: Option<String>,
@@ -34,7 +34,7 @@ pub struct ContainerDetails {
     /// All ports that the container has when it runs. A port that is published on a random host
     /// port is given the container port's number.
     pub ports: Vec<PublishedPort>,
-    /// End of the last run by the engine's clock, in nanoseconds since the epoch.
+    /// End of the last run by the Docker daemon's clock, in nanoseconds since the epoch.
     pub ended_at: Option<i64>,
     /// Whether the last run was OOM-killed.
     pub is_out_of_memory: bool,

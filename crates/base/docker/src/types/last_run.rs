@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::event::{EngineEvent, EventAction};
 
-/// A run shorter than this is assumed to have done no work.
+/// A container that exits sooner than this after its start is assumed to have done no work.
 const WORK_TIME_MIN: Duration = Duration::from_secs(1);
 
 /// A container's last completed run. A field is `None` if its event was not seen: Docker only keeps

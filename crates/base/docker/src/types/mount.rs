@@ -5,7 +5,7 @@ use std::path::Path;
 use serde::Deserialize;
 use serde_json::Value;
 
-/// Length of the name that the engine gives to an anonymous volume.
+/// Length of the name that the Docker daemon gives to an anonymous volume.
 const VOLUME_ID_DIGITS: usize = 64;
 
 /// An entry of `Mounts`, in a listing or an inspection.

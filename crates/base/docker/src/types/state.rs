@@ -1,4 +1,4 @@
-//! The states of a container and of its health check. Engines add new states, so an unknown one is
+//! The states of a container and of its health check. Daemons add new states, so an unknown one is
 //! not an error.
 
 use serde::Deserialize;
