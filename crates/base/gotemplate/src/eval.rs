@@ -1,5 +1,5 @@
-//! Evaluation of expressions: pipelines, fields, methods, functions and their arguments. The second
-//! half of the executor.
+//! The part of the executor that evaluates expressions: pipelines, fields, methods, functions and
+//! their arguments.
 
 use crate::OUTPUT_BYTES_MAX;
 use crate::ast::{Command, Expression, Operand, Pipeline, Span};
@@ -217,7 +217,7 @@ impl<'t> Executor<'t, '_> {
         };
         let arguments = self.arguments(dot, span, given, parameter)?;
         if let (None, "slice", Some(Value::List(items))) = (custom, name, arguments.first()) {
-            // A slice of a list is a copy.
+            // Slicing a list copies it, so count its size against the step limit.
             self.step(span, size_of_val::<[Value]>(items))?;
         }
         let result = match custom {
@@ -312,8 +312,8 @@ impl<'t> Executor<'t, '_> {
         })
     }
 
-    /// Checks that `value` has the parameter's type. Its text counts as steps, since the function
-    /// will read it.
+    /// Checks that `value` has the parameter's type. The length of a string counts against the step
+    /// limit, since the function will read it.
     fn check_type(&mut self, value: Value, parameter: Parameter, span: Span) -> ExecResult<Value> {
         self.step(span, text_bytes(&value))?;
         if parameter.accepts(&value) {

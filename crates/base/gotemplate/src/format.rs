@@ -1,5 +1,4 @@
-//! Formatting of one value for one directive: padding, numbers, strings. The second half of
-//! `printf`.
+//! Formats one value for one `printf` directive: padding, numbers and strings.
 //!
 //! The reference is Go's `fmt/format.go`.
 

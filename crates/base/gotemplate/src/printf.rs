@@ -170,7 +170,7 @@ impl Printer<'_> {
         }
     }
 
-    /// Parses a number. One that is too large ends the format, as in Go.
+    /// Parses a width or precision. One that is too large ends the format string, as in Go.
     fn number(&mut self) -> Option<usize> {
         let rest = &self.format[self.position..];
         let digits = rest.bytes().take_while(u8::is_ascii_digit).count();

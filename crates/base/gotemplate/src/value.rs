@@ -48,8 +48,9 @@ pub enum Value {
 pub struct Map {
     /// The entries.
     pub entries: BTreeMap<String, Value>,
-    /// Result of `index` for a missing key: the zero value of Go's element type (an empty list for
-    /// a map of lists). `.key` has no value all the same, as in Go. Default [`Value::Nil`].
+    /// What `index` returns for a missing key: the zero value of Go's element type, such as an
+    /// empty list for a map of lists. As in Go, `.key` does not use it and yields no value.
+    /// Defaults to [`Value::Nil`].
     pub missing: Value,
 }
 
@@ -78,8 +79,8 @@ pub trait Object: Any + fmt::Debug + Send + Sync {
     /// Calls a method; `None` if it does not exist. Methods have priority over fields.
     ///
     /// # Errors
-    /// The method failed or rejected its arguments. The engine adds the position in the template to
-    /// the message.
+    /// The method failed or rejected its arguments. The executor adds the position in the template
+    /// to the message.
     fn call(&self, method: &str, arguments: &[Value]) -> Option<Result<Value, String>>;
 
     /// Returns the object as Go prints it: the fields in braces, `{a b 1}`.
@@ -225,7 +226,8 @@ impl Value {
     }
 }
 
-/// Elements have no static type here; the first one determines the element type.
+/// Returns Go's type name for a list or map. Elements have no static type here, so the first one
+/// determines the element type.
 fn list_type<'v>(prefix: &str, first: Option<&'v Value>) -> Cow<'v, str> {
     let element = first.map_or(Cow::Borrowed("interface {}"), Value::type_name);
     Cow::Owned(format!("{prefix}{element}"))
