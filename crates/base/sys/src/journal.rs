@@ -1,8 +1,8 @@
-//! The numbered, bounded journal behind the event streams, the history and the webhooks.
+//! A bounded, numbered log of events, used for the event streams, the history and the webhooks.
 //!
-//! Entries have consecutive numbers from 1. The cursor of a reader is the number of the last entry
-//! that it has read. The journal does not know its readers, so a slow one costs nothing: it loses
-//! the oldest entries, and learns of the loss.
+//! Entries have consecutive numbers from 1. A reader's cursor is the number of the last entry that
+//! it has read. The journal does not track its readers, so a slow reader cannot block it or use
+//! more memory. Such a reader misses the oldest entries, and is told how many.
 
 use std::collections::{VecDeque, vec_deque::Iter};
 
@@ -35,7 +35,8 @@ impl<T> Journal<T> {
         self.last += 1;
     }
 
-    /// Records that entries were lost: no earlier cursor can continue.
+    /// Records that `lost` entries were never stored. Drops all kept entries too, so that every
+    /// existing reader notices the gap.
     pub fn skip(&mut self, lost: u64) {
         self.entries.clear();
         self.last += lost;

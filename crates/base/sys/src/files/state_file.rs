@@ -9,8 +9,8 @@
 //! A file begins with a JSON value. Its key `version` names the format; without that key the format
 //! is version 1.
 //!
-//! - A new key that earlier agents may ignore keeps the version. Any other change raises it, and
-//!   the reader continues to accept all earlier versions.
+//! - Adding a key that older agents can safely ignore keeps the version. Any other change raises
+//!   it, and the agent must still read all earlier versions.
 //! - A file of a later version is never parsed or overwritten. It is renamed to `NAME.version-N`,
 //!   the agent starts without it, and reports that as a [`Problem`].
 

@@ -1,5 +1,5 @@
-//! This process and its environment. This file has its kernel settings: the file descriptor limit
-//! and the parent-death signal.
+//! Information and settings of this process. This file has the file descriptor limit and the
+//! parent-death signal.
 
 pub mod cgroups;
 pub mod container;

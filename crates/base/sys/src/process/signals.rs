@@ -1,10 +1,9 @@
-//! Signal handlers of the process. They are installed before anything else happens. Until then the
-//! default action applies, which ends the process, or does nothing for the first process of a
-//! container.
+//! Signal handlers of the process. They are installed first, because until then a signal kills the
+//! process, or is ignored if it is PID 1 of a container.
 //!
-//! SIGTERM means leave and SIGUSR1 means restart, as an agent cannot know whether it will be
-//! started again. Leaving removes its services from all hosts within a second. After a restart
-//! signal they stay for the suspicion timeout.
+//! An agent cannot know whether it will be started again, so the signal tells it. SIGTERM makes it
+//! leave the cluster, which removes its services from all hosts within a second. SIGUSR1 stops it
+//! for a restart: other hosts keep its services until gossip's suspicion timeout expires.
 
 use anyhow::Context as _;
 use tokio::{

@@ -1,10 +1,11 @@
-//! Reaper for orphaned processes: the children of killed commands, and daemons such as HAProxy.
+//! Reaps orphaned processes: the children of killed commands, and daemons such as HAProxy.
 //!
-//! As PID 1 of a container the agent inherits all orphans, and only it can reap them. Otherwise
-//! each command that is killed together with its children would leave zombies for ever. Only
-//! process groups created by the agent's own commands are reaped, and only after the command has
-//! been waited for. If another process inherits the orphans there is nothing to do; one system call
-//! per command detects that.
+//! When the agent is PID 1 of a container, it inherits all orphans and must reap them, or they stay
+//! zombies forever. It reaps only the process groups of its own commands, and only after the
+//! command itself has been waited for.
+//!
+//! When the agent is not PID 1, another process inherits the orphans. That is detected with one
+//! system call per command.
 
 use std::sync::{Arc, Mutex};
 
@@ -12,8 +13,8 @@ use rustix::process::{Pid, WaitOptions, waitpgid};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of groups that are watched. A command that leaves a process behind at every run
-/// reaches it; the oldest groups are evicted then.
+/// Maximum number of watched process groups; beyond it the oldest is evicted. Only reached if a
+/// command leaves a process behind on every run.
 const GROUPS_MAX: usize = 1024;
 
 /// Reaps orphans in the process groups of finished commands. Cheap to clone; clones share state.

@@ -1,8 +1,9 @@
-//! Command lines of External checks, split into words as a POSIX shell does. Pure.
+//! Splits the command lines of `External` health checks into arguments, as a POSIX shell does. No
+//! I/O.
 //!
 //! Quotes and backslashes mean the same as in `sh`. No shell runs, so there are no variables,
-//! patterns, pipes or comments; a command that needs them is `sh -c '…'`. Go Sidecar splits at
-//! every single blank and has no quotes; command lines without quotes mean the same to both.
+//! globs, pipes or comments; a command that needs them must use `sh -c '…'`. Go Sidecar splits at
+//! every space and does not support quotes; command lines without quotes mean the same to both.
 
 /// An incomplete command line.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -43,7 +44,7 @@ pub fn join(words: &[String]) -> String {
     words.join(" ")
 }
 
-/// `word` as a shell has to read it: in single quotes unless it is plain.
+/// Quotes `word` for a shell: wraps it in single quotes, unless it has only safe characters.
 pub fn quote(word: &str) -> String {
     let is_plain = |char: char| char.is_alphanumeric() || "-_./:@%+,=".contains(char);
     if !word.is_empty() && word.chars().all(is_plain) {

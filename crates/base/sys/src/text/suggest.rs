@@ -64,7 +64,8 @@ pub fn similar<'a>(word: &str, names: &[&'a str]) -> Vec<&'a str> {
             }
             let lengths = [&wanted, &candidate].map(|name| name.chars().count());
             let (length, excess) = (lengths[0].max(lengths[1]), lengths[0].abs_diff(lengths[1]));
-            // The exact distance takes quadratic time, and the word may come from the network.
+            // Skip the edit distance if the lengths differ too much: it takes quadratic time, and
+            // the word may come from the network.
             let distance = match excess * 3 > length {
                 true => excess,
                 false => strsim::damerau_levenshtein(&wanted, &candidate),
