@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Code, Problem, Severity};
 
-/// Result of a step.
+/// Result of one step of a diagnosis.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
@@ -34,7 +34,7 @@ pub struct Finding {
     pub fix: Option<String>,
     /// The command alone: a line for a shell, or `NAME=value` for a setting of the agent.
     pub command: Option<String>,
-    /// The code of its problem, within this process.
+    /// Machine-readable code of the step's problem. Not serialised.
     #[serde(skip)]
     pub code: Option<Code>,
 }

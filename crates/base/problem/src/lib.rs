@@ -21,15 +21,15 @@ pub use self::{
     register::{Reporter, current},
 };
 
-/// Effect of a problem.
+/// How severely a problem affects the agent.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// The part works, but probably not as intended.
+    /// The component works, but probably not as intended.
     Warning,
-    /// The part does not work. `doctor` exits with 1.
+    /// The component does not work. `doctor` exits with 1.
     #[default]
     Failed,
 }
@@ -63,25 +63,28 @@ pub enum Code {
 /// A fault with its cause and its remedy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Problem {
-    /// Part of the agent, a stable word such as `docker` or `seeds`. It is the `step` of `doctor`.
+    /// The affected component of the agent, as a stable identifier such as `docker` or `seeds`.
+    /// `doctor` shows it as `step`.
     pub part: String,
-    /// Container, seed, peer, port or file concerned; empty if it is the whole part.
+    /// The affected container, seed, peer, port or file; empty if the whole component is affected.
     pub subject: String,
-    /// Effect of the problem.
+    /// Whether the component has failed or still works.
     pub severity: Severity,
     /// The fault, as a sentence that names the subject. It stays the same while the problem lasts.
     pub what: String,
-    /// Its cause; empty if `what` says it all.
+    /// The cause of the fault; empty if `what` already explains it.
     pub cause: String,
-    /// The action that ends it.
+    /// What the operator should do to fix the problem.
     pub remedy: String,
     /// The remedy as a complete line for a shell, or as `NAME=value` for a setting of the agent; empty if there is none.
     pub command: String,
-    /// Stable word for the kind of problem, such as `tcp-port-in-use`; missing for most.
+    /// Stable identifier for the kind of problem, such as `tcp-port-in-use`; absent for most
+    /// problems.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<String>")]
     pub code: Option<Code>,
-    /// Replaces all texts for readers who may not see the arguments and output of checks; `None` if no text can quote them.
+    /// Redacted text that replaces all others for readers who may not see the arguments and output
+    /// of health checks; `None` if the problem cannot contain those.
     #[serde(skip)]
     pub headline: Option<Box<str>>,
 }
