@@ -1,4 +1,4 @@
-//! Log output on standard error, in the two formats of the original: logfmt text, or JSON objects
+//! Log output on standard error, in the two formats of Go Sidecar: logfmt text, or JSON objects
 //! with `level`, `msg` and `time`.
 
 mod panics;
