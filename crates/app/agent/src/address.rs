@@ -26,7 +26,7 @@ use super::Agent;
 /// Interval between checks of the network interfaces. One check takes about 50 µs.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the facts about this host that are known at the start.
+/// Builds the initial `LocalHost` (this host's addresses and tunnel mode) from the configuration.
 pub(super) fn local_host(config: &Config, advertised: IpAddr) -> LocalHost {
     LocalHost {
         address: Some(advertised),

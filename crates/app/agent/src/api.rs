@@ -169,7 +169,8 @@ impl Agent {
         self.start_http(api, api_logged);
     }
 
-    /// Returns the container engine, if it is a source of services.
+    /// Returns the settings with which the API reaches the Docker daemon, if Docker is a discovery
+    /// source.
     pub(super) fn engine(&self) -> Option<Engine> {
         let config = &self.config;
         let has_engine = match &config.discovery {
@@ -199,8 +200,8 @@ impl Agent {
                 Some(tokens_rx)
             }
         };
-        // Close the API to public addresses only with a stored join line. Hosts configured through
-        // settings stay open, as scripts may rely on that.
+        // Reject API clients with public addresses only if `sidecar join` or `invite` has stored a
+        // join line. Hosts configured through variables stay open, as scripts may rely on that.
         Access::new(tokens_rx, api.token_reads, api.names.clone())
             .with_closed_to_public(self.config.has_stored_line)
     }
@@ -227,8 +228,9 @@ impl Agent {
             let mut listeners = vec![listener];
             match TcpListener::bind(entrance).await {
                 Ok(listener) => listeners.push(listener),
-                // Expected if the first listener is bound to all addresses. Otherwise connections
-                // from the data planes are refused, and they report that.
+                // This bind is expected to fail if the first listener is bound to all addresses. If
+                // it fails for another reason, the data planes' connections to the API are refused,
+                // and they report that.
                 Err(error) => debug!(%entrance, %error, "no second listener of the API"),
             }
             let beacon = api_beacon::publish(address);
@@ -236,8 +238,8 @@ impl Agent {
             api_logged.cancel();
             let ends = shutdown.clone();
             let serve = http::serve(listeners, api, shutdown);
-            // Withdraw the address at once: the next agent publishes its own while the last
-            // connections of this one drain.
+            // Stop publishing the API's address as soon as shutdown begins: the next agent
+            // publishes its own while this one's last connections drain.
             let withdraw = async {
                 ends.cancelled().await;
                 drop(beacon);

@@ -1,8 +1,8 @@
-//! Views for the data planes, in which routes and tunnels to this agent's API point to a [separate
-//! loopback address](net::api_entrance). DNS and the API's own responses keep the announced
-//! address.
+//! Rewrites the routes for the data planes (the proxies), so that routes and tunnels to this
+//! agent's API point to a [separate loopback address](net::api_entrance).
 //!
-//! This ensures that a client of a data plane never looks local to the API.
+//! The API trusts local clients more than remote ones. The separate address ensures that a client
+//! arriving through a proxy never looks local. DNS and API responses keep the announced address.
 
 use std::{net::SocketAddr, sync::Arc};
 

@@ -35,7 +35,8 @@ pub(super) struct Gossip {
     pub(super) handle: memberlist::Handle,
     pub(super) events_rx: mpsc::Receiver<memberlist::Event>,
     pub(super) suspend_detector: Arc<SuspendDetector>,
-    /// This host's name and address, and whether the machine is a clone of a home host.
+    /// This host's name and address, and whether this machine is a clone of a host that holds a
+    /// stateful service's data.
     pub(super) clone_check: MachineCopyQuery,
     /// Responds to queries from other agents.
     pub(super) responder: Arc<QueryResponder>,
@@ -44,7 +45,8 @@ pub(super) struct Gossip {
 }
 
 impl Agent {
-    /// Starts gossip. Also returns the receiver of guests that connect to this host.
+    /// Starts gossip. Also returns the channel of incoming connections from guests (machines that
+    /// use services without being members).
     pub(super) async fn start_gossip(
         &self,
         advertised: &AdvertisedAddress,

@@ -1,4 +1,5 @@
-//! Start-up of the server for guests.
+//! Start-up of the server for guests: machines that use the cluster's services through tunnels
+//! without being members.
 
 use std::sync::Arc;
 
@@ -11,7 +12,8 @@ use traffic::HostTraffic;
 use super::Agent;
 
 impl Agent {
-    /// Starts the server for guests, if this agent has a join line.
+    /// Starts the server for guests (non-member machines), if this agent has a join line and thus a
+    /// key store.
     pub(super) fn start_guests(
         &self,
         keys: Option<Arc<KeyStore>>,

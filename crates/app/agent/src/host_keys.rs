@@ -34,8 +34,8 @@ use tokio::{
 
 use super::Agent;
 
-/// Interval between checks for expired guests. The proxy rejects them by itself, but keeps their
-/// targets until this check.
+/// Interval between checks for guests whose invitation has expired. The proxy rejects such guests
+/// by itself, but keeps their tunnel targets until this check.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The keys of a host that has a gossip key.

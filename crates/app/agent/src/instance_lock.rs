@@ -1,8 +1,9 @@
-//! Lock on a gossip port: only one agent per network namespace may use it, at any bind address.
+//! Lock that lets only one agent per network namespace use a gossip port, whatever its bind
+//! address.
 //!
-//! The port number names the control socket of the proxy and the kernel rules, through which an
-//! agent finds those of its predecessor. A second agent on the port would take over those of the
-//! first.
+//! The proxy's control socket and the kernel rules are named after the port number, so that a
+//! restarted agent can find and take them over. Without the lock, a second agent with the same port
+//! would take them from a running one.
 
 use std::{
     io,

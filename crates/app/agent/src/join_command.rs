@@ -1,8 +1,8 @@
-//! The agent's side of `sidecar join`, and of `sidecar invite` on a host without a key.
+//! The agent's side of `sidecar join`, and of `sidecar invite` on a host without a gossip key.
 //!
-//! A command changes one thing, the stored join line, and only after the line's cluster has
-//! admitted this host. The agent then restarts within its process, as if that line were in its
-//! settings. Its data plane keeps running meanwhile.
+//! These commands change only the stored *join line*, the token with a cluster's key and seeds.
+//! `join` stores it only after that cluster has admitted this host. The agent then restarts within
+//! its process, as if the line were set in `SIDECAR_JOIN`. Its data plane keeps running meanwhile.
 
 use std::{
     collections::BTreeMap,
@@ -187,8 +187,9 @@ impl JoinCommands {
         address: Option<IpAddr>,
     ) -> Result<JoinDecision, Problem> {
         let (config, port) = (&agent.config, self.gossip.local_addr().port());
-        // A host that is its own seed advertises that address. Otherwise it needs no seed: it
-        // remembers the hosts that join it.
+        // List this host as a seed only to make it advertise a different `address`: a host that is
+        // its own seed advertises that address. It needs no other seed, as it remembers the hosts
+        // that join it.
         let address =
             address.filter(|ip| *ip != agent.advertised() && bind_address::is_present(*ip));
         let seeds = Vec::from_iter(address.map(|ip| SocketAddr::new(ip, port).to_string()));
@@ -217,8 +218,8 @@ impl JoinCommands {
             && self.known_peers(agent).await.is_empty()
     }
 
-    /// Returns a line without seeds for a host that has no key, unless that would cut it off from
-    /// other hosts.
+    /// Creates the join line (a key, and no seeds) for a host that has no gossip key yet. Fails if
+    /// the host has peers or seeds, since a new key would cut it off from them.
     async fn new_cluster_token(&self, agent: &Agent) -> Result<JoinToken, Problem> {
         let config = &agent.config;
         let (seeds, unresolved) = resolve(&config.join_settings(), &agent.resolver).await;

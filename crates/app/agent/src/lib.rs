@@ -1,8 +1,9 @@
 //! The agent, assembled in the order of the data flow. Start reading here.
 //!
-//! Discovery feeds health, and health feeds the catalog's writer, which exchanges records with
-//! other hosts by gossip. The writer publishes a [`View`] after each change: the catalog with its
-//! routes. Data planes, DNS, API and webhooks read it.
+//! Discovery finds this host's instances and passes them to the health checker. The checked
+//! instances go to the catalog's writer, which exchanges records with other hosts by gossip. After
+//! each change the writer publishes a [`View`]: the catalog with its routes. The data planes, DNS,
+//! API and webhooks read that view.
 
 mod address;
 mod api;

@@ -1,4 +1,5 @@
-//! Start-up of the check whether this machine is a [clone](machine_copy) of a home host.
+//! Start-up of the check whether this machine is a [clone](machine_copy) of a data home (a host
+//! that holds a stateful service's data).
 
 use std::net::SocketAddr;
 

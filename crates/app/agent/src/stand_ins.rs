@@ -1,6 +1,9 @@
-//! Reports problems with connections by service name that only the caller's host can see: a
-//! stand-in that is not running or not connected to this agent's proxy, and a service with the
-//! label `SidecarDirect` that is not running here or is a second copy.
+//! Reports problems with connections by service name that only the calling host can see:
+//!
+//! - A stand-in (the local container that forwards connections to a service) is not running, or is
+//!   not connected to this agent's proxy.
+//! - A service with the label `SidecarDirect`, which local containers reach without a stand-in, is
+//!   not running on this host, or is a second copy of a service whose data is elsewhere.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -11,10 +14,10 @@ use routes::ExclusionReason;
 use sys::text::format_list_up_to;
 use tokio::{sync::watch, time::sleep};
 
-/// Interval between checks. A stand-in connects within a second, and is reported only if it is
-/// missing in two consecutive checks.
+/// Interval between checks of the stand-in containers. A stand-in connects to the proxy within a
+/// second, and is reported only if it is missing in two consecutive checks.
 const INTERVAL: Duration = Duration::from_secs(4);
-/// Maximum number of services in the problem.
+/// Maximum number of services that a problem report names.
 const SERVICES_MAX: usize = 4;
 
 /// Compares the stand-in containers in Docker with those connected to the proxy. Sleeps on a host
@@ -50,13 +53,14 @@ fn faults(projects: &LocalProjects, planes: &Planes) -> BTreeSet<(LocalFault, St
     for connected in status.iter().flat_map(|status| &status.stand_ins.services) {
         unconnected.remove(&connected.service);
     }
-    // A service on another host has two stand-ins here, and the wrong one may be connected.
+    // A service on another host has two stand-in containers here. One being connected does not mean
+    // that the other is running, so include those known to be absent.
     let stand_ins = unconnected.union(&projects.absent_stand_ins);
     let mut faults = BTreeSet::from_iter(stand_ins.map(|name| (LocalFault::StandIn, name.clone())));
 
     let view = planes.views_rx.borrow().clone();
-    // Report only routed services: the proxy may not start before its first route, and other
-    // stand-ins may belong to a guest of another cluster.
+    // Report only services that have a route. The proxy may not start until it has its first route,
+    // and a stand-in without one may belong to a guest (a non-member client) of another cluster.
     let is_routed = |name: &String| view.is_routing && view.routes.named.contains_key(name);
     for (name, ids) in &projects.direct {
         if ids.is_empty() {

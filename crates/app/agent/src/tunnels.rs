@@ -1,5 +1,5 @@
-//! Start of the gossip member, whose keys and TCP port also serve the tunnels. Only Linux hosts
-//! accept tunnels.
+//! Start-up of the gossip node. Tunnels between proxies share its TCP port and its keys. Only Linux
+//! hosts accept tunnels.
 
 use std::sync::Arc;
 

@@ -1,10 +1,13 @@
-//! Withdraws this host's instances before the host shuts down.
+//! Takes this host's instances out of rotation before the host shuts down.
 //!
-//! The agent stops after the Docker daemon, because containers use services until they exit. Its
-//! departure from the cluster thus comes too late for their clients. So `sidecar-shutdown.service`
-//! signals the agent before Docker stops, and waits for a file. After the signal, `health` treats
-//! every instance like a container that has received its stop signal. Unlike a drain, this state is
-//! not stored, and the last instance of a service keeps serving.
+//! systemd stops the agent after the Docker daemon, because containers need the agent's routes
+//! until they exit. By then this host's containers are gone, and their clients on other hosts would
+//! have seen errors.
+//!
+//! To avoid that, `sidecar-shutdown.service` sends SIGUSR2 to the agent before Docker stops, and
+//! waits until the agent creates a file. After the signal, the health checker treats every instance
+//! like a container that has received its stop signal. Unlike a drain, this state is not stored,
+//! and the last instance of a service keeps serving.
 
 use std::{env, fs, future::pending, path::Path, time::Duration};
 
