@@ -42,7 +42,7 @@ impl AddressSelector {
         let by = |rule| move |ip| AdvertisedAddress { ip, rule };
         let configured = config.advertise_ip.map(by(SelectionRule::Configured));
         let mut exclude = config.exclude_ips.clone();
-        // The bind address of services is the same on every host.
+        // Never advertise the services' bind address: it is the same on every host.
         exclude.push(config.bind_ip);
         Self {
             configured: configured.or_else(|| bound.map(by(SelectionRule::Bound))),

@@ -142,7 +142,7 @@ impl AgentFlags {
 /// Returns the environment variables of this process. U+FFFD stands for bytes that are not UTF-8,
 /// so that [`ConfigError::for_invalid_character`] finds them.
 ///
-/// Container engines and systemd pass the values of environment files with their quotes, so these
+/// Container runtimes and systemd pass the values of environment files with their quotes, so these
 /// are removed, as are invisible characters at the edges.
 pub fn environment() -> BTreeMap<String, String> {
     let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();

@@ -1,13 +1,15 @@
-//! Configuration: parses flags and variables into validated values.
+//! Configuration: parses flags and environment variables into validated values.
 //!
-//! [`variables`] is the table of all settings, and [`Reader::get`] returns the typed value of a
-//! row. Rules between settings are in `security`, `planes` and `sources`. `service` reads the
-//! settings of the systemd service, for the CLI. `user_directories` has the defaults of a non-root
-//! agent, and `stored_line` adds the join line in the state directory. `advertise` and `checks`
-//! derive values that the agent uses and the CLI predicts.
+//! [`Config::resolve`] does no I/O. It reports all errors at once, each with the setting, its value
+//! and the expected format, before any file or socket is opened.
 //!
-//! [`Config::resolve`] is pure. It reports all errors at once, each with the setting, its value and
-//! the expected format, before any file or socket is opened.
+//! The modules:
+//! - [`variables`] is the table of all settings. [`Reader::get`] returns a setting's typed value.
+//! - `security`, `planes` and `sources` check the rules between related settings.
+//! - `service` reads the settings of the systemd service, for the CLI.
+//! - `user_directories` has the default directories of a non-root agent.
+//! - `stored_line` adds the join line that is stored in the state directory.
+//! - `advertise` and `checks` derive the advertised address and the health check settings.
 
 pub mod advertise;
 pub mod checks;

@@ -75,7 +75,8 @@ pub(super) fn unless_empty<T>(text: &str, parse: impl Fn(&str) -> Parsed<T>) -> 
 pub(super) fn list<T>(text: &str, expected: &str, parse: fn(&str) -> Option<T>) -> Parsed<Vec<T>> {
     let (mut items, mut rejections) = (Vec::new(), Vec::new());
     for item in parse_list(text) {
-        // A comma in a password ends the item, so the `@` may be in another one.
+        // Keep passwords out of the error. A comma in a password splits the URL, so an item without
+        // `@` may still contain part of one.
         let quoted = match item.rsplit_once('@') {
             Some((_, host)) => &format!("…@{host}"),
             None if text.contains('@') => HIDDEN,
@@ -358,7 +359,7 @@ pub(super) fn sources(text: &str) -> Parsed<Vec<SourceName>> {
     )
 }
 
-/// Validates the URL of a container engine. It stays a string, as its meaning depends on the TLS
+/// Validates the URL of a Docker daemon. It stays a string, as its meaning depends on the TLS
 /// settings.
 pub(super) fn engine_url(text: &str) -> Parsed<String> {
     let expected = "unix://PATH, tcp://HOST:PORT, http://HOST:PORT or https://HOST:PORT";

@@ -12,7 +12,7 @@ use super::{
     row::{Row, Variable},
 };
 
-/// Explanation for a value with a trailing comment, which systemd and container engines do not
+/// Explanation for a value with a trailing comment, which systemd and container runtimes do not
 /// strip from environment files.
 const TRAILING_COMMENT_HINT: &str =
     "a # and the text after it are part of the value; move a comment to a line of its own";
@@ -53,7 +53,8 @@ impl<'a> Reader<'a> {
             self.errors.push(error);
             text = default.to_owned();
         }
-        // A missing quote or line break makes the join line part of another value.
+        // Hide any value that contains a secret: after a missing quote or line break, the join line
+        // becomes part of another variable's value.
         let has_secret = token::contains_token(&text)
             || SECRET_VARIABLES
                 .iter()
@@ -75,7 +76,7 @@ impl<'a> Reader<'a> {
         {
             rejection.quoted = None;
         }
-        // The shell that runs a command ignores its comment.
+        // Commands are exempt: the shell that runs them ignores a trailing comment.
         if matches!(origin, ValueOrigin::Variable(_))
             && !row.variable.is_command
             && has_comment(&text)

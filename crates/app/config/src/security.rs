@@ -130,7 +130,8 @@ impl Reader<'_> {
         if !self.has_value(secret) {
             return (value, self.get(file));
         }
-        // The conflict is reported before the format of the secret.
+        // Hold back errors about the secret's format, so that a conflict between the two settings
+        // is reported first.
         let format_errors = self.errors.split_off(error_count);
         let path = self.get(file);
         if self.has_value(file) {

@@ -248,7 +248,8 @@ impl ServiceSettings {
                     .run("")
                     .into_warning(),
             ),
-            // The cluster may have returned to plain text.
+            // Only warn: the key may be commented out on purpose, because the cluster has gone back
+            // to unencrypted gossip.
             IgnoreReason::Comment if self.has_value("SIDECAR_SEEDS") => {
                 Some(problem.into_warning())
             }

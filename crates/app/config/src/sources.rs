@@ -24,7 +24,7 @@ const TLS_PORTS: [u16; 2] = [443, 6443];
 /// Discovery sources of this host's services.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Discovery {
-    /// All sources found on this host: the socket of a container engine, a static file.
+    /// All sources found on this host: the socket of a Docker daemon, a static file.
     Automatic,
     /// Only these sources; an empty list for a host that only consumes services.
     Chosen(Vec<SourceName>),
@@ -40,7 +40,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads the endpoint of the container engine, and the variables of Docker's command line.
+    /// Reads the endpoint of the Docker daemon, and the variables of Docker's command line.
     pub(super) fn docker(&mut self) -> EngineEndpoint {
         let home = self.environment.get("HOME").filter(|home| !home.is_empty());
         let encryption = match (self.get(&DOCKER_TLS_VERIFY), self.get(&DOCKER_CERT_PATH)) {

@@ -1,11 +1,11 @@
 //! The directories that a non-root agent uses in place of `/var/lib/sidecar` and `/run/sidecar`.
 //!
-//! They follow the XDG Base Directory Specification, and are named after the gossip port, which no
-//! two agents of a host share. A lock separates agents that share a home directory from different
-//! hosts or network namespaces.
+//! They follow the XDG Base Directory Specification. Their names contain the gossip port, which is
+//! unique among the agents of a host. Agents on different hosts or in different network namespaces
+//! may still share a home directory and a port, so each directory is locked while in use.
 //!
-//! They only replace a default that the agent cannot use. If they are unusable too, the agent
-//! starts with the default.
+//! They are used only if the agent cannot write to the default directory. If they are unusable too,
+//! the agent starts with the default.
 
 use std::{
     collections::BTreeMap,
