@@ -1,11 +1,13 @@
-//! `sidecar haproxy-api`: drives HAProxy for an agent over HTTP, so that either can be replaced
-//! alone, or so that HAProxy on a laptop follows a remote agent.
+//! `sidecar haproxy-api`: a companion process that drives HAProxy with an agent's state, received
+//! over HTTP. That lets either be replaced alone, or HAProxy on a laptop follow a remote agent.
 //!
-//! The companion receives states ([`mirror`]) at `POST /update` ([`api`]), as a listener of the
-//! agent, or follows the agent's watch ([`source`]). It drives HAProxy with the agent's own code
-//! ([`drivers::haproxy`]). The last applied state stays in force until a better one arrives: an
-//! agent that is unreachable, not ready or sends invalid data takes nothing out of service. Nor
-//! does the end of the companion, which leaves HAProxy as it is.
+//! The agent either posts its state to `POST /update` as a webhook (module [`api`]), or this
+//! process watches the agent and fetches the state (module [`source`]). [`mirror`] keeps the newest
+//! state, and [`drivers::haproxy`] applies it, as in the agent.
+//!
+//! The last applied state stays in force until a new valid one arrives. An agent that is
+//! unreachable, not ready or sends invalid data therefore takes nothing out of service. When this
+//! process exits, HAProxy keeps running unchanged.
 
 mod api;
 mod mirror;

@@ -48,7 +48,7 @@ const STATE_URL: Row<Option<String>> = row("HAPROXY_API_SIDECAR_STATE_URL", "", 
 
 type Variables = BTreeMap<String, String>;
 
-/// Settings of the companion.
+/// Settings of `sidecar haproxy-api`.
 pub struct Settings {
     /// Listen address of the haproxy-api HTTP server.
     pub http_bind: SocketAddr,

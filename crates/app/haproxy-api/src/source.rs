@@ -56,8 +56,8 @@ pub(super) struct StateClient {
     url: String,
     /// When the agent started responding; `None` while it is unreachable.
     responding_since: Option<Instant>,
-    /// Whether the agent was ever unreachable. If not, it started before the companion and counts
-    /// as settled.
+    /// Whether the agent was ever unreachable. If not, it started before this process and is
+    /// assumed to know the cluster state.
     was_unreachable: bool,
 }
 
