@@ -58,7 +58,8 @@ pub async fn run() -> anyhow::Result<()> {
                 // them.
                 if is_introduced { lines } else { Vec::new() }
             }
-            // Earlier requests would fail, and the page would show them as errors of the services.
+            // Start the load only once all services respond: earlier requests would fail, and the
+            // web UI would show them as errors.
             () = &mut served, if are_all_alive && !is_introduced => {
                 is_introduced = true;
                 load_generator::start();

@@ -40,7 +40,8 @@ pub(super) fn start() {
 async fn send_requests(url: String, pause: Duration) {
     let client = client();
     loop {
-        // Users break the services on purpose, and the agents count the failures.
+        // Ignore failures: users break the services on purpose, and the agents count the failed
+        // requests.
         responds(&client, &url).await;
         sleep(pause).await;
     }
