@@ -1,4 +1,5 @@
-//! The entry point: parse, resolve, run, exit code.
+//! The entry point: parses the command line, runs the command, and turns its result into an exit
+//! code.
 
 use std::{env, net::SocketAddr, process::ExitCode};
 
@@ -20,7 +21,8 @@ use crate::{
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
     let words = || env::args_os().skip(1);
-    // Dispatch stand-ins before clap runs, or every stand-in would keep the parser's memory.
+    // Handle the stand-in command (run by placeholder containers) before clap, or each of these
+    // long-lived processes would keep the parser's memory.
     #[cfg(all(feature = "deploy", target_os = "linux"))]
     if let Some(exit) = compose::stand_in::run(words()) {
         return exit;
